@@ -17,7 +17,7 @@ export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK  # since 22.05, srun does not tak
 head=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
 # The other machines may not know the head's name, so they get its address.
 if [[ $(scontrol show node "$head") =~ NodeAddr=([^[:space:]]+) ]]; then head=${BASH_REMATCH[1]}; fi
-head=$(python -m gossipsim.utils.addresses head "$head" 2>/dev/null || echo "$head")  # the agents report errors
+head=$(python -m gossipsim.utils.addresses head "$head" || echo "$head")  # after an error, the agents try again
 port=${PORT:-$((20000 + SLURM_JOB_ID % 9000))}  # jobs that share a port on one machine end each other
 exec srun python -m gossipsim.world.agent --nnodes="$SLURM_NNODES" --nproc_per_node="$SLURM_CPUS_PER_TASK" \
   --rdzv_backend=c10d --rdzv_endpoint="$head:$port" --rdzv_id="$SLURM_JOB_ID" \

@@ -4,7 +4,7 @@
 set -euo pipefail
 config=${1:?usage: launch/two_nodes_loopback.sh CONFIG [options of gossipsim run]}
 here=$(dirname "$0")
-export HEAD=127.0.0.1 HOSTS=2 PROCESSES="${PROCESSES:-2}" PORT="${PORT:-29511}" JOB="loopback-$$" GLOO_SOCKET_IFNAME=lo
+export HEAD=127.0.0.1 HOSTS=2 PROCESSES="${PROCESSES:-2}" PORT="${PORT:-29511}" JOB="loopback-$$"
 export GOSSIPSIM_TRANSPORT=gloo  # ranks on one machine would otherwise use shared memory
 "$here/multihost.sh" "$config" "${@:2}" &
 second=$!

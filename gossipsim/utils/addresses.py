@@ -74,13 +74,25 @@ def _choose_head_address(head: str) -> str:
     if not outer or head == "localhost" or head in _resolve_name(head):  # the job stays on this machine
         return "127.0.0.1"
     if len(set(outer.values())) == 1:
-        return next(iter(outer))
-    if address := _find_first_address(_read_default_interface()):
-        return address
-    choices = ", ".join(f"{address} ({interface})" for address, interface in outer.items())
-    raise ValueError(
-        f"{head} is a loopback address on this machine. Set HEAD to the address that the other machines reach, "
-        f"or GLOO_SOCKET_IFNAME to its interface: {choices}"
+        guess = next(iter(outer))
+    else:
+        guess = _find_first_address(_read_default_interface())
+    remedy = "HEAD to the address that the other machines reach, or GLOO_SOCKET_IFNAME to its interface"
+    others = describe_own_addresses(without=guess)
+    if not guess:
+        raise ValueError(f"{head} is a loopback address on this machine. Set {remedy}: {others}")
+    if others:
+        choice = f"{head} is a loopback address on this machine, so the head offers {guess}"
+        print(f"{choice}. If the job does not start, set {remedy}: {others}", file=sys.stderr, flush=True)
+    return guess
+
+
+def describe_own_addresses(without: str = "") -> str:
+    """This machine's addresses with their interfaces, except for loopback and `without`. Empty if there are none."""
+    return ", ".join(
+        f"{address} ({interface})"
+        for address, interface in _list_interfaces().items()
+        if not _is_loopback(address) and address != without
     )
 
 

@@ -18,7 +18,7 @@ from torch.distributed.elastic.rendezvous import RendezvousInfo
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import DynamicRendezvousHandler
 from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 
-from gossipsim.utils.addresses import Route, choose_gloo_interface, find_route
+from gossipsim.utils.addresses import Route, choose_gloo_interface, describe_own_addresses, find_route
 from gossipsim.world.job_store import choose_startup_timeout
 from gossipsim.world.transport import read_timeout
 
@@ -86,11 +86,20 @@ def _wait_for_head(head: str, port: int, seconds: float) -> Route:
         except OSError as error:
             reason = error.strerror or str(error)
         if time.monotonic() > deadline:
-            raise TimeoutError(f"the head {head}:{port} did not answer within {seconds:g} s ({reason})")
+            raise TimeoutError(
+                f"the head {head}:{port} did not answer within {seconds:g} s ({reason}). {_advise_on_head()}"
+            )
         if not is_announced:
             _announce_wait(f"the head {head}:{port} ({reason})", seconds)
+            print(_advise_on_head(), file=sys.stderr, flush=True)
             is_announced = True
         time.sleep(RETRY_SECONDS)
+
+
+def _advise_on_head() -> str:
+    """Behind NAT, the head does not recognize its public address, and waits for itself."""
+    own = describe_own_addresses() or "only loopback addresses"
+    return f"HEAD must be an address of one of the head's own interfaces. This machine has {own}"
 
 
 def _announce_wait(awaited: str, seconds: float) -> None:

@@ -89,10 +89,25 @@ def test_other_machine_waits_half_an_hour_and_sorts_after_the_head(install, monk
     minutes = iter(range(100))
     monkeypatch.setattr(agent, "time", SimpleNamespace(monotonic=lambda: 60 * next(minutes), sleep=lambda _: None))
     monkeypatch.setattr(socket, "create_connection", mock.Mock(side_effect=ConnectionRefusedError(111, "refused")))
-    with pytest.raises(TimeoutError, match="within 1800 s"):
+    with pytest.raises(TimeoutError, match=r"within 1800 s.* HEAD must be"):
         complete("10.0.0.9")
     assert socket.create_connection.call_count == 31
-    assert capsys.readouterr().err.count("for the head 10.0.0.9:29500 (refused)") == 1
+    printed = capsys.readouterr().err
+    assert printed.count("for the head 10.0.0.9:29500 (refused)") == 1
+    assert printed.count("head's own interfaces. This machine has 192.168.0.5 (eth0), 10.0.0.1 (eth1)\n") == 1
+
+
+def test_only_a_head_that_guesses_prints_its_other_addresses(install, capsys):
+    install(TWO_CARDS, default="eth0")
+    addresses.find_route("zeta")
+    printed = capsys.readouterr()
+    assert "offers 192.168.0.5." in printed.err
+    assert printed.err.endswith("interface: 10.0.0.1 (eth1)\n")
+    assert not printed.out  # the launch scripts read it
+    addresses.find_route("10.0.0.1")
+    install({"eth1": ["10.0.0.1"]})
+    addresses.find_route("zeta")
+    assert not capsys.readouterr().err
 
 
 @pytest.mark.parametrize("prefix", ["10.0.0.", "fd00::"])
