@@ -24,7 +24,7 @@ DigestsByPath = Mapping[str, Mapping[str, str]]
 
 LOSSES: DigestsByPath = {
     "classification:Classification": {"loss_fn": "f418065b", "regularizer": "00000000"},
-    "dataset:DatasetTask": {"loss_fn": "ed148a7b", "regularizer": "00000000"},
+    "dataset:DatasetTask": {"loss_fn": "f2dcc6b7", "regularizer": "00000000"},
     "functions:FunctionTask": {"loss_fn": "381a2384", "regularizer": "00000000"},
     "least_squares:LeastSquares": {"loss_fn": "4773bf35", "regularizer": "00000000"},
     "logistic:LogisticTask": {"loss_fn": "d5c189a9", "regularizer": "ca55a034"},
@@ -45,7 +45,7 @@ LOSS_PARTS: Mapping[str, DigestsByPath] = {
 
 METRICS: DigestsByPath = {
     "classification:Classification": {"metrics_fn": "bb9d49f2"},
-    "dataset:DatasetTask": {"metrics_fn": "ea330eec"},
+    "dataset:DatasetTask": {"metrics_fn": "d1c59182"},
     "loaders:LoaderTask": {"metrics_fn": "f27d664a"},
     "logistic:LogisticTask": {"metrics_fn": "38c14c76"},
     "table:TableTask": {"metrics_fn": "834d1d85"},
