@@ -55,6 +55,7 @@ class Training:
         self._total_before_hook = total
         self._callback_name = ""
         self._ignored_stops: dict[str, int] = {}  # by callback, the total that this rank has asked for in vain
+        self._stops_of_others: dict[str, int] = {}  # by callback, the total that only other ranks have asked for
 
     @property
     def total(self) -> int:
@@ -93,9 +94,12 @@ class Training:
         """Ends the run at this step. With `merge` or `eval_samples`, it ends at the next step.
 
         Any process can stop the run at its start or at an evaluation. In `on_step`, the first process decides; if it
-        never follows the request of another one, the run gets a warning.
+        never follows the request of another one, the run gets a warning. So does a run that ends at a stop which the
+        first process has not requested.
         """
-        self.total = int(min(self.nodes.step_clock.total, self.step + self._stop_delay))
+        end = self.step + self._stop_delay
+        self._stops_of_others = {name: total for name, total in self._stops_of_others.items() if total < end}
+        self.total = int(min(self.nodes.step_clock.total, end))
 
     def _run_users_hook(self, hook: Callable[..., Any], *arguments: object, name: str, hears_all_ranks: bool) -> Any:
         """The result of a hook. None if a model has blown up, and has made it raise here or end early."""
@@ -161,6 +165,8 @@ class Training:
         agreed = totals[0]
         if self._hears_all_ranks and min(totals) < self._total_before_hook:
             agreed = min(totals)
+            if agreed < own:
+                self._stops_of_others[self._callback_name] = agreed
         if agreed < self._total_before_hook:  # with a limit on the time, rank 0 may just ask some steps later
             self._ignored_stops.pop(self._callback_name, None)
         elif own < self._total_before_hook:

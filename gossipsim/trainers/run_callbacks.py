@@ -114,8 +114,8 @@ class RunCallbacks:
             self.watcher.step_schedulers(self._training, record)
 
     def gather_warnings(self) -> list[str]:
-        """A warning for each callback whose request to stop has been ignored until the end of the run."""
-        return [
+        """Warnings about callbacks that have asked to stop, but not on the first process."""
+        ignored = [
             WarningText(
                 "callback-effect",
                 f"callbacks: run.stop() in {name}.on_step did not end the run at step {total}, because the first "
@@ -124,6 +124,23 @@ class RunCallbacks:
             for name, total in self._gather_ignored_stops().items()
             if total < self._training.step
         ]
+        followed = [
+            WarningText(
+                "callback-effect",
+                f"callbacks: run.stop() in {name} ended the run at step {total}, but the first process did not call "
+                "it; each process has its own copy of a callback, so measure on all of them, or call run.stop() only "
+                "on the process that measures. If the callback watches its own nodes, ignore this warning",
+            )
+            for name, total in self._gather_stops_of_others().items()
+            if total == self._training.step
+        ]
+        return ignored + followed
+
+    def _gather_stops_of_others(self) -> dict[str, int]:
+        """By callback, the end that the run follows although rank 0 has not asked for it."""
+        if not self.of_user:
+            return {}
+        return dict(all_gather_json(self._training.nodes.world, [self._training._stops_of_others])[0])
 
     def _gather_ignored_stops(self) -> dict[str, int]:
         """By callback, the earliest end that any rank has asked for in vain."""
@@ -149,6 +166,8 @@ class RunCallbacks:
             }
             if ignored_stops := self._gather_ignored_stops():
                 state["callbacks"]["ignored_stops"] = ignored_stops
+            if stops_of_others := self._gather_stops_of_others():
+                state["callbacks"]["stops_of_others"] = stops_of_others
         return state
 
     def load_state_dict(self, state: Tree) -> None:
@@ -162,3 +181,4 @@ class RunCallbacks:
             self._training.total = saved["stop"] or self._training.total
             self._training.depends_on_total = saved.get("depends_on_total", True)
             self._training._ignored_stops = dict(saved.get("ignored_stops", {}))
+            self._training._stops_of_others = dict(saved.get("stops_of_others", {}))

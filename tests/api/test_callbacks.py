@@ -96,7 +96,8 @@ class StopByNode:
 )
 def test_last_process_stops_the_run_outside_of_on_step(hook, step, merge):
     settings = {"nodes": 4, "merge": merge, "eval_every": 3}
-    stopped = train(steps=9, processes=3, callbacks=[StopByNode(hook, None, step)], **settings)
+    with pytest.warns(UserWarning, match=f"StopByNode ended the run at step {step + merge}, but the first process"):
+        stopped = train(steps=9, processes=3, callbacks=[StopByNode(hook, None, step)], **settings)
     assert np.array_equal(stopped.parameters(), train(steps=step + merge, **settings).parameters())
 
 
@@ -111,6 +112,22 @@ def build_callbacks(hook, step):
     callback = helpers.spec(f"{__name__}.StopByNode", hook=hook, first=None, last=step)
     run = build_run({"steps": 9, "callbacks": [callback]}, nodes=4)
     return run.callbacks, run.nodes
+
+
+@pytest.mark.parametrize(("first_asks", "warnings"), [("never", 1), ("in the hook", 0), ("in a later callback", 0)])
+def test_stop_of_other_ranks_warns_unless_rank_0_asks_too(monkeypatch, first_asks, warnings):
+    step = 3 if first_asks == "in the hook" else None
+    callbacks, nodes = build_callbacks("on_start", step)
+    nodes.step_clock.step = 3
+    monkeypatch.setattr("gossipsim.trainers.callbacks.all_gather_json", lambda _, own: [*own, [0, 0, 3]])
+    callbacks.on_start()
+    if first_asks == "in a later callback":
+        callbacks._training.stop()
+    assert nodes.step_clock.total == 3
+    resumed, nodes = build_callbacks("on_start", step)
+    resumed.load_state_dict(callbacks.state_dict())
+    nodes.step_clock.step = 3
+    assert len(callbacks.gather_warnings()) == len(resumed.gather_warnings()) == warnings
 
 
 @pytest.mark.sampled(1)
