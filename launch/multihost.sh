@@ -6,6 +6,7 @@
 set -euo pipefail
 config=${1:?usage: HEAD=host HOSTS=n launch/multihost.sh CONFIG [options of gossipsim run]}
 export OMP_NUM_THREADS=1
+export OMP_PROC_BIND=false  # OpenMP would bind all ranks to the same core
 # At the end a machine may say that the rendezvous has gone: the head was first to leave. That is no failure.
 export TORCH_CPP_LOG_LEVEL=ERROR
 # The agent is torchrun, with this machine's address and interface on the route to the head.

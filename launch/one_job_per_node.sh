@@ -11,6 +11,7 @@ export MASTER_ADDR=${HEAD:-127.0.0.1}
 export MASTER_PORT=${PORT:-29500}
 export TORCHELASTIC_USE_AGENT_STORE=True # rank 0 does not host the store, so it may die, too
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
+export OMP_PROC_BIND=false # OpenMP would bind all ranks to the same core
 export TORCH_CPP_LOG_LEVEL=${TORCH_CPP_LOG_LEVEL:-ERROR}
 
 ranks=${RANKS:-store $(seq 0 $((NODES - 1)))}

@@ -13,6 +13,7 @@
 set -euo pipefail
 config=${1:?usage: sbatch launch/slurm.sbatch CONFIG [options of gossipsim run]}
 export OMP_NUM_THREADS=1
+export OMP_PROC_BIND=false  # OpenMP would bind all ranks to the same core
 export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK  # since 22.05, srun does not take it from sbatch
 head=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
 # The other machines may not know the head's name, so they get its address.

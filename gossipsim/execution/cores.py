@@ -11,6 +11,7 @@ from gossipsim.execution.executor import Observer
 from gossipsim.execution.local import LocalExecutor, find_fork_problem, uses_gpu
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.trainers.record_schedule import LONG_RUN_SECONDS
+from gossipsim.utils.affinity import limit_to_bound_threads
 from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.utils.limits import count_cores
 from gossipsim.utils.spelling import get_spelling, spell_entry, spell_option
@@ -42,13 +43,16 @@ def warn_about_threads(
 
     largest = max(threaded, key=lambda run: run.threads * count_processes(run))
     count = count_processes(largest)
-    cores = job_cores or count_cores()
+    available = job_cores or count_cores()
+    cores = job_cores or limit_to_bound_threads(available, largest.threads)
     if largest.threads * count <= cores:
         return []
     demand = f"{largest.threads} threads"
     if count > 1:
         demand += f" in each of {count} processes"
     remedy = "use fewer" if job_cores is None else f"use fewer, or --cpus {largest.threads * count}"
+    if cores < available:
+        remedy = "set OMP_PROC_BIND=false, since OpenMP binds the threads of all processes to the same cores"
     text = f"{demand} share {cores} core{'s' * (cores > 1)}, which can be many times slower; {remedy}"
     return [largest.origins.locate(Issue.at("trainer.params.threads", text, name="slow-execution"))]
 
@@ -86,7 +90,7 @@ class IdleCores(Observer):
         if seconds < LONG_RUN_SECONDS or uses_gpu(entry.run):
             return
         self._is_decided = True
-        cores = count_cores()
+        cores = limit_to_bound_threads(count_cores(), entry.run.threads)
         if 2 * self._peak_cores > cores:
             return
         if remedy := self._advise(entry, cores, uses_threads=message.get("uses_threads", False)):

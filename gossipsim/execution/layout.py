@@ -23,6 +23,7 @@ from gossipsim.config import RunSpec
 from gossipsim.execution.local import find_fork_problem
 from gossipsim.execution.options import Options
 from gossipsim.trainers import SupervisedTrainer
+from gossipsim.utils.affinity import limit_to_bound_threads
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.limits import read_limits
 from gossipsim.world import can_fork, single_thread_mode
@@ -108,7 +109,7 @@ def _list_choices(runs: Sequence[RunSpec], options: Options, cores: int) -> list
     """The pairs of concurrent runs and cores in total that the options allow."""
     nodes = max((run.network["nodes"] for run in runs), default=1)
     threads = max((run.threads for run in runs), default=1)
-    processes = cores // threads
+    processes = limit_to_bound_threads(cores, threads) // threads
     if options.jobs == "auto":
         ranks = {"auto": 1, "nodes": nodes}.get(str(options.processes)) or int(options.processes)
         return [(jobs, jobs * ranks * threads) for jobs in range(1, min(len(runs), processes // ranks) + 1)]

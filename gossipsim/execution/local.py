@@ -31,6 +31,7 @@ from gossipsim.execution.rank_errors import pack_exception, unpack_exception
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.given import is_instance
 from gossipsim.mixing import compile_kernels
+from gossipsim.utils.affinity import limit_to_bound_threads
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.limits import count_cores
 from gossipsim.world import (
@@ -182,7 +183,9 @@ class LocalExecutor:
     def _count_processors(self, run: RunSpec) -> int:
         """Number of cores or GPUs available for the ranks of a run."""
         device = _choose_device(run)
-        return len(list_gpus(device)) if is_gpu(device) else self.cores or self._all_cores
+        if is_gpu(device):
+            return len(list_gpus(device))
+        return limit_to_bound_threads(self.cores or self._all_cores, run.threads)
 
     @cached_property
     def _all_cores(self) -> int:

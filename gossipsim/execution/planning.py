@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from gossipsim.execution.options import Options
 from gossipsim.execution.terminal import format_torchrun_command, warn_about_launcher
 from gossipsim.introspection.loaded_code import describe_edited_modules
+from gossipsim.utils.affinity import warn_about_binding
 from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.utils.named_warnings import hide_warnings
 from gossipsim.utils.spelling import spell_option, spell_setting
@@ -96,6 +97,7 @@ def check_plan(plan: Plan, options: Options) -> CheckedPlan:
         ]
     warnings += warn_about_threads(plan.runs, options.processes, options.jobs)
     warnings += [Issue.at("", message) for message in warn_about_launcher(options.config)]
+    warnings += [Issue.at("", message) for message in warn_about_binding()]
     warnings += [Issue.at("", message) for message in describe_edited_modules()]
     return CheckedPlan(plan, warnings)
 

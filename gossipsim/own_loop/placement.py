@@ -19,6 +19,7 @@ from gossipsim.config import ConfigError
 from gossipsim.execution.terminal import warn_about_launcher
 from gossipsim.given import is_instance
 from gossipsim.own_loop.parameters import UserParameters, get_local, is_sharded
+from gossipsim.utils.affinity import warn_about_binding
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.world.elastic_team import ElasticTeam
 from gossipsim.world.team import SHORT_TIMEOUT, FixedTeam, SingleRank, Team, get_group, list_job_ranks, locate_rank
@@ -137,6 +138,8 @@ class Placement:
             return SingleRank(device)
         if device.type not in ("cpu", "cuda"):
             raise ConfigError([f"model: nodes exchange only on CPUs and CUDA, but it is on {device}; move it there"])
+        if device.type == "cpu" and self._node == 0:
+            warn_caller(warn_about_binding())
         if on_failure != "continue":
             return FixedTeam(self._group, device, SHORT_TIMEOUT if self._is_asynchronous else DEFAULT_TIMEOUT)
         if len(self._own_node) > 1:

@@ -23,6 +23,7 @@ Messages
 
 The process
     limits          its cores and memory
+    affinity        its cores under OpenMP's binding
     cache_folder    its user's cache
     allocator       freed memory
     garbage         the garbage collector

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from gossipsim.utils.affinity import find_unbound_cores
 from gossipsim.utils.launchers import is_task_of_srun, read_count
 
 CGROUP = Path("/sys/fs/cgroup")
@@ -30,7 +31,10 @@ class Limits(NamedTuple):
 
 def read_limits() -> Limits:
     """The lowest of all limits."""
-    cores = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
+    if hasattr(os, "sched_getaffinity"):
+        cores = [len(find_unbound_cores() or os.sched_getaffinity(0))]
+    else:
+        cores = [os.cpu_count() or 1]
     memory = [get_machine_memory()]
     free = [1024 * read_entry(MEMINFO, "MemAvailable:") or memory[0] // 2]  # a guess if the system does not report it
 

@@ -20,6 +20,8 @@ from pathlib import Path
 import torch
 from threadpoolctl import threadpool_limits
 
+from gossipsim.utils.affinity import undo_binding
+
 _OMP_PAUSE_SOFT = 1
 _PF_FORKNOEXEC = 0x40  # Linux's flag for a process that was forked, and has not executed a new program
 
@@ -75,9 +77,10 @@ def _may_be_fork() -> bool:
 
 
 def prepare_child() -> None:
-    """Makes this process independent of its parent's threads and files. For workers that a library has forked."""
+    """Frees this process from its parent's threads, binding and files. For workers that a library has forked."""
     torch.set_num_threads(1)
     threadpool_limits(1, user_api="openmp")  # libraries such as scikit-learn bring their own copy of OpenMP
+    undo_binding()
     reopen_files()
 
 

@@ -20,6 +20,7 @@ from threading import Thread
 from typing import IO, Any
 
 from gossipsim.report.figures.settings import Plot
+from gossipsim.utils.affinity import find_unbound_cores
 
 Drawing = Callable[[], Iterable[Plot]]
 """Saves some figures. Their bytes do not depend on other drawings."""
@@ -77,11 +78,15 @@ def _run_worker(program: Sequence[str], waiting: deque[int], deliveries: SimpleQ
     """A worker is terminated at the end of the context. If this process dies, it ends with its input."""
     command = [sys.executable, "-P", "-m", *program]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "OMP_NUM_THREADS": "1"}
+    environment["OMP_PROC_BIND"] = "false"
     pipe = subprocess.PIPE
     worker = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, env=environment, text=True)
     thread = Thread(target=_feed_worker, args=(worker.stdin, worker.stdout, waiting, deliveries), daemon=True)
     try:
         thread.start()
+        if cores := find_unbound_cores():
+            with suppress(OSError):  # the worker may have ended
+                os.sched_setaffinity(worker.pid, cores)
         yield
     finally:
         worker.terminate()
