@@ -139,8 +139,11 @@ class Engine(ABC):
         """
 
     @abstractmethod
-    def write_learning_rates(self, out: torch.Tensor) -> None:
-        """Writes the current learning rate of every entry of the rows into `out`; 0 if there is none."""
+    def write_learning_rates(self, out: torch.Tensor) -> set[float] | None:
+        """Writes the current learning rate of every entry of the rows into `out`; 0 if there is none.
+
+        Returns the rates that occur, so that they can be checked without waiting for a GPU. None: only `out` has them.
+        """
 
     def compute_objectives(
         self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int, G: torch.Tensor | None = None
@@ -357,8 +360,13 @@ def compute_loss(
 
 def fill_learning_rates(
     optimizer: torch.optim.Optimizer, parameters: Sequence[torch.Tensor], views: Sequence[torch.Tensor]
-) -> None:
-    """Fills each parameter's view with its current learning rate; 0 if it has none."""
+) -> set[float]:
+    """Fills each parameter's view with its current learning rate; 0 if it has none. Returns the rates written."""
     rates = {id(p): float(group.get("lr", 0)) for group in optimizer.param_groups for p in group["params"]}
+    written = set()
     for p, view in zip(parameters, views, strict=True):
-        view.fill_(rates.get(id(p), 0))
+        rate = rates.get(id(p), 0.0)
+        view.fill_(rate)
+        if view.numel():
+            written.add(rate)
+    return written

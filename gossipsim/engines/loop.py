@@ -620,9 +620,11 @@ class LoopEngine(Engine):
 
     # State outside the rows, and checkpoints.
 
-    def write_learning_rates(self, out: torch.Tensor) -> None:
+    def write_learning_rates(self, out: torch.Tensor) -> set[float] | None:
+        rates: set[float] = set()
         for k, node in enumerate(self._nodes):
-            fill_learning_rates(node.optimizer, node.parameters, self._context.layout.views(out[k]))
+            rates |= fill_learning_rates(node.optimizer, node.parameters, self._context.layout.views(out[k]))
+        return rates
 
     def buffers(self) -> list[dict[str, torch.Tensor]]:
         return [self._context.layout.buffers_of(node.model) for node in self._nodes]

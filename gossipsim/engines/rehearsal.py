@@ -68,8 +68,9 @@ class RowsRehearsal(Engine):
     def losses(self) -> Tensor:
         return self._X.new_zeros(len(self._X), 3, dtype=torch.float64)
 
-    def write_learning_rates(self, out: Tensor) -> None:
+    def write_learning_rates(self, out: Tensor) -> set[float]:
         out.fill_(LEARNING_RATE)
+        return {LEARNING_RATE}
 
     # The nodes have no batches, and no state beside their rows.
 

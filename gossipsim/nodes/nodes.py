@@ -375,12 +375,18 @@ class Nodes:
         """
         self.used.add("lr")
         rates = torch.zeros_like(self.X)
-        self.engine.write_learning_rates(rates)
-        if not rates.numel() or rates.amin() > 0:
+        written = self.engine.write_learning_rates(rates)
+        if not rates.numel():
+            return rates
+        if written:  # reading `rates` would wait for the GPU; in their type, a tiny rate is zero
+            lowest = torch.tensor(list(written), dtype=rates.dtype, device="cpu").amin()
+        else:
+            lowest = rates.amin()
+        if lowest > 0:
             return rates
         optimizer = self.engine.optimizers[0]
         has_rates = all("lr" in group for group in optimizer.param_groups)
-        if allow_zero and has_rates and rates.amin() == 0:
+        if allow_zero and has_rates and lowest == 0:
             return rates
         name = type(optimizer).__name__
         raise ValueError(f"this strategy divides by the learning rate: {name} must have an `lr` above 0")

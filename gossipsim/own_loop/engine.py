@@ -232,9 +232,13 @@ class UserLoopEngine(LoopEngine):
         outside = decays.keys() - map(id, self._parameters.trainable)
         self._outside_decays = {p: decays[id(p)] for group in groups for p in group["params"] if id(p) in outside}
 
-    def write_learning_rates(self, out: Tensor) -> None:
+    def write_learning_rates(self, out: Tensor) -> set[float] | None:
         views = self._context.layout.views(out[0])
-        self.tape.fill(out, partial(fill_learning_rates, self.node.optimizer, self._parameters.trainable, views))
+        rates: set[float] = set()
+        self.tape.fill(
+            out, lambda: rates.update(fill_learning_rates(self.node.optimizer, self._parameters.trainable, views))
+        )
+        return rates or None  # a replay has the earlier rates only on its tape
 
     def node_states(self) -> list[Tree]:
         """Nothing: the user's optimizer and buffers do not return to the start of a round."""

@@ -25,6 +25,7 @@ CASES = {
     "D-PSGD": {"strategy": gs.strategies.LocalAndGossip()},
     "all-reduce": {"strategy": gs.strategies.AllReduce()},
     "gradient tracking": {"strategy": gs.strategies.GradientTracking()},
+    "learning rates": {"strategy": gs.strategies.QGDSGDm(), "make_optimizer": torch.optim.SGD},
     "local steps": {"strategy": gs.strategies.DiLoCo(local_steps=2)},
     "outer optimizer": {
         "strategy": gs.strategies.DiLoCo(2, outer_optimizer=lambda model: torch.optim.Adam(model.parameters()))

@@ -227,9 +227,12 @@ class StackedEngine(Engine):
             X = self._context.X[block.slice]
             add_decay(G[block.slice], X, self._context.layout.slices, groups, block.parameters, block.unused)
 
-    def write_learning_rates(self, out: torch.Tensor) -> None:
+    def write_learning_rates(self, out: torch.Tensor) -> set[float]:
+        rates: set[float] = set()
         for block in self.blocks:
-            fill_learning_rates(block.optimizer, block.parameters, self._context.layout.stacked_views(out[block.slice]))
+            views = self._context.layout.stacked_views(out[block.slice])
+            rates |= fill_learning_rates(block.optimizer, block.parameters, views)
+        return rates
 
     @torch.no_grad()
     def compute_objectives(
