@@ -134,7 +134,7 @@ class RunCallbacks:
             for name, total in self._gather_stops_of_others().items()
             if total == self._training.step
         ]
-        return ignored + followed
+        return [*ignored, *followed]
 
     def _gather_stops_of_others(self) -> dict[str, int]:
         """By callback, the end that the run follows although rank 0 has not asked for it."""
