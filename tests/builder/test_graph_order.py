@@ -36,7 +36,7 @@ def schedule(labels):
         (LISTED, nx.path_graph([3, 1, 2]), "3, 1, 2"),
         (LISTED, nx.path_graph([2.0, 0.0, 1.0]), "2.0, 0.0, 1.0"),
         (LISTED, schedule([3, 1, 2]), "3, 1, 2"),
-        (NAMED, nx.path_graph("ABC"), "A, B, C"),
+        (NAMED, nx.path_graph("ABC"), None),
         (NAMED, schedule("abc"), "a, b, c"),
         (LISTED, with_cities([3, 1, 2]), "Rome, Bern, Oslo"),
         (LISTED, with_cities([0, 1, 2]), None),
