@@ -389,7 +389,7 @@ def _resolve_set(value: object, place: Place, all_places: Sequence[Place]) -> Co
         prefix = f"constraint of parameter {place.name}" if place.name else "constraint"
         remedy = ""
         if isinstance(error, UnknownScale):
-            remedy = f", or exempt such parameters: constraint={suggest_rule(feasible_set, all_places)}"
+            remedy = f", or exempt such parameters: {suggest_rule(feasible_set, all_places)}"
         raise ValueError(f"{prefix}: {error}{remedy}") from error
 
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import dataclasses
+import json
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 from gossipsim.optim.constraints.base import ConstraintSet, Place, initial_norm
 from gossipsim.optim.constraints.stacks import report_guess
 from gossipsim.utils.named_warnings import WarningText
+from gossipsim.utils.spelling import get_spelling
 
 
 def _check_set(field: str, value: object) -> None:
@@ -82,7 +86,7 @@ class ByName:
 
 
 def suggest_rule(feasible_set: ConstraintSet, places: Sequence[Place]) -> str:
-    """The code of a rule that gives a set to all parameters that can have an automatic radius."""
+    """The setting that gives a set to all parameters that can have an automatic radius, as JSON or as code."""
     scaled, unscaled = [], []
     for place in places:
         try:
@@ -95,7 +99,23 @@ def suggest_rule(feasible_set: ConstraintSet, places: Sequence[Place]) -> str:
         pattern = re.sub(r"\d+", "*", name)  # one pattern for repeated layers
         is_too_wide = any(fnmatchcase(other, pattern) for other in scaled)
         patterns.append(name if is_too_wide else pattern)
-    return f"ByName(dict.fromkeys({list(dict.fromkeys(patterns))}, Unconstrained()), default={feasible_set!r})"
+    patterns = list(dict.fromkeys(patterns))
+    if get_spelling().has_json:
+        sets = dict.fromkeys(patterns, {"class": "Unconstrained"})  # noqa: RUF024  it is only printed
+        rule = {"class": "ByName", "params": {"sets": sets, "default": feasible_set}}
+        with suppress(TypeError):  # an argument that JSON cannot express
+            return f'"constraint": {json.dumps(rule, default=_to_spec)}'
+    return f"constraint=ByName(dict.fromkeys({patterns}, Unconstrained()), default={feasible_set!r})"
+
+
+def _to_spec(value: object) -> dict[str, object]:
+    """A set as a file gives it. Raises TypeError for any other object."""
+    if not isinstance(value, ConstraintSet) or not dataclasses.is_dataclass(value):
+        raise TypeError(f"{value!r} has no spec")
+    kind = type(value)
+    path = kind.__name__ if kind.__module__.startswith("gossipsim.") else f"{kind.__module__}.{kind.__qualname__}"
+    arguments = [(field, getattr(value, field.name)) for field in dataclasses.fields(value) if field.init]
+    return {"class": path, "params": {field.name: given for field, given in arguments if given is not field.default}}
 
 
 def report_unused_patterns(rule: object, names: Sequence[str]) -> None:
