@@ -18,7 +18,7 @@ from matplotlib.ticker import (
     NullLocator,
     ScalarFormatter,
 )
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from gossipsim.config.models import Axis as AxisConfig
 from gossipsim.report import metrics as report_metrics
@@ -155,6 +155,18 @@ def get_zero_level(axes: Axes) -> float:
     """The height at which a log axis shows zero: just above its end, so that the frame does not hide a line."""
     low, high = axes.get_ylim()
     return float(low * (high / low) ** 0.04 if axes.get_yscale() == "log" else low)
+
+
+def place_zeros(axes: Axes, values: ArrayLike, lowest: float | None = None) -> NDArray[np.float64]:
+    """The heights of values. On a log axis, those that are zero up to rounding stand at :func:`get_zero_level`.
+
+    Args:
+        lowest: The smallest meaningful value. Default: the end of the axis.
+    """
+    heights = np.asarray(values, dtype=np.float64)
+    if axes.get_yscale() != "log":
+        return heights
+    return np.where(heights < (min(axes.get_ylim()) if lowest is None else lowest), get_zero_level(axes), heights)
 
 
 def label_best_so_far(axes: Axes) -> None:

@@ -17,9 +17,9 @@ from gossipsim.report.figures.axes import (
     apply_axis_config,
     compute_bars,
     find_start,
-    get_zero_level,
     label_best_so_far,
     nest_markers,
+    place_zeros,
     scale_horizontally,
     scale_vertically,
 )
@@ -173,7 +173,6 @@ def _draw_curves(
     zero throughout, like the consensus error of a single node, is drawn at the edge. A single curve has markers only
     if it is `marked`.
     """
-    edge = get_zero_level(axes)
     bottom, top = sorted(axes.get_ylim())
     crowded = len(lines) > 4
     for index, line in enumerate(lines):
@@ -182,7 +181,7 @@ def _draw_curves(
         places: tuple[float, float] = (index * stride // len(lines), stride)
         if axes.get_xscale() == "log":  # even distances on paper, not in records
             places = (0.2 * (index + 0.5) / len(lines), 0.2)
-        mean = np.where(line.mean < lowest, edge, line.mean)
+        mean = place_zeros(axes, line.mean, lowest).copy()
         mean[: find_start(line.curve, lowest)] = np.nan
         if axes.get_yscale() == "linear" and line.x[0] == 0 and len(mean) > 2 and not bottom <= mean[0] <= top:
             mean[0] = np.nan  # the way up from an untrained model beyond the axis would look like a vertical line

@@ -10,7 +10,7 @@ from matplotlib.lines import Line2D
 
 from gossipsim.report.curves import Curve, build_curve, explain_missing_axis
 from gossipsim.report.facets import Facets
-from gossipsim.report.figures.axes import get_zero_level, label_best_so_far
+from gossipsim.report.figures.axes import label_best_so_far, place_zeros
 from gossipsim.report.figures.chart import Chart
 from gossipsim.report.figures.compose import draw_panels
 from gossipsim.report.figures.frame import GUIDE_DASH, MUTED, build_line_handle
@@ -87,8 +87,7 @@ def chart_curves(
             if is_guided:
                 _draw_guides(axes, [pair for pair in drawn if facets.get_title(pair[0]) == title], facets.styles, x)
             if target is not None:
-                is_below_axis = target < axes.get_ylim()[0]  # a log axis ends at the level of rounding
-                axes.axhline(get_zero_level(axes) if is_below_axis else target, zorder=1.8, **target_look)
+                axes.axhline(float(place_zeros(axes, target)), zorder=1.8, **target_look)
             if best_so_far:
                 label_best_so_far(axes)
 

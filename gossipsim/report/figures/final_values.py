@@ -27,9 +27,9 @@ from gossipsim.report.figures.axes import (
     OVERHANG,
     compute_bars,
     estimate_label_widths,
-    get_zero_level,
     measure_width,
     nest_markers,
+    place_zeros,
     scale_vertically,
     set_log_ticks,
     thin_ticks,
@@ -277,9 +277,8 @@ def set_numeric_ticks(axes: Axes, values: list[float], *, logarithmic: bool | No
 
 def _draw_series(axes: Axes, series: Series) -> None:
     style = series.style
-    if axes.get_yscale() == "log":  # errors that are zero up to rounding stand at its edge
-        is_zero = series.mean < axes.get_ylim()[0]
-        series = replace(series, mean=np.where(is_zero, get_zero_level(axes), series.mean), std=series.std * ~is_zero)
+    heights = place_zeros(axes, series.mean)
+    series = replace(series, mean=heights, std=series.std * ~(heights > series.mean))
     bars = axes.errorbar(
         series.values,
         series.mean,

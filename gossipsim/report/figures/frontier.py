@@ -24,8 +24,8 @@ from gossipsim.report.curves import Curve
 from gossipsim.report.facets import MAX_LINES, MAX_PANELS, Facets, add_dependent, count_values, list_settings
 from gossipsim.report.figures.axes import (
     compute_bars,
-    get_zero_level,
     nest_markers,
+    place_zeros,
     scale_horizontally,
     scale_vertically,
 )
@@ -202,7 +202,7 @@ def _draw_over_cost(
 def _draw_method(axes: Axes, cells: Sequence[Cell], metric: str, x: str, look: Mapping[str, Any]) -> None:
     """A line through its budgets. Those that are swept numbers, such as local steps, stand at their points."""
     curve = _build_curve(cells, metric, x)
-    heights = np.where(curve.mean < axes.get_ylim()[0], get_zero_level(axes), curve.mean)  # zero, up to rounding
+    heights = place_zeros(axes, curve.mean)
     axes.errorbar(curve.x, heights, compute_bars(axes, curve), elinewidth=0.8, **look)
     in_order = sorted(cells, key=lambda cell: read_cost(cell, x) or 0.0)
     for cell, price, height in zip(in_order, curve.x, heights, strict=True):

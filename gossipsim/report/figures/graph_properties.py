@@ -19,7 +19,14 @@ from gossipsim.report import metrics as report_metrics
 from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve
 from gossipsim.report.facets import Facets, choose_facets
-from gossipsim.report.figures.axes import compute_bars, nest_markers, scale_vertically, set_log_ticks, thin_ticks
+from gossipsim.report.figures.axes import (
+    compute_bars,
+    nest_markers,
+    place_zeros,
+    scale_vertically,
+    set_log_ticks,
+    thin_ticks,
+)
 from gossipsim.report.figures.chart import Chart, format_call, render_chart
 from gossipsim.report.figures.final_values import describe_seeds, prefers_log_axis
 from gossipsim.report.figures.frame import MUTED
@@ -120,27 +127,28 @@ def _draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facet
     curves = [Curve("", "", np.ones_like(all_values), np.sort(all_values), None)]
     peers, indices = facets.styles.add_styled_peers(cells)
     selected = {id(peers[index]): cell for index, cell in zip(indices, cells, strict=True)}
-    for index, members in enumerate(_group_lines(peers, facets).values()):
-        selected_cells = [selected[id(peer)] for peer in members if id(peer) in selected]
-        for title, line in group_by(selected_cells, facets.get_title).items():
-            means = sorted(tuple(seeds[id(cell)].mean(axis=0)) for cell in line if seeds[id(cell)].size)
-            color = _find_shared_color(members, facets.styles)
-            panels[title].plot(*zip(*means, strict=True), color=color, linestyle=_pick_dash(index), lw=scale_line(0.8))
     lost = _list_lost_seeds(cells, facets, metric, x)
     drawn = [cell for cell in cells if seeds[id(cell)].size]
     centers = [_summarize_seeds(seeds[id(cell)]) for cell in drawn]
     for axes in panels.values():
         _scale_positions(axes, np.append(all_positions, [point.x for point in lost]), x)
         scale_vertically(axes, [*curves, *centers], metric, cells, bands=True)
+    for index, members in enumerate(_group_lines(peers, facets).values()):
+        selected_cells = [selected[id(peer)] for peer in members if id(peer) in selected]
+        for title, line in group_by(selected_cells, facets.get_title).items():
+            means = sorted(tuple(seeds[id(cell)].mean(axis=0)) for cell in line if seeds[id(cell)].size)
+            positions, values = np.reshape(means, (-1, 2)).T
+            look: dict[str, Any] = {"color": _find_shared_color(members, facets.styles), "lw": scale_line(0.8)}
+            panels[title].plot(positions, place_zeros(panels[title], values), linestyle=_pick_dash(index), **look)
     for cell, center in zip(drawn, centers, strict=True):
         axes = panels[facets.get_title(cell)]
         color = facets.styles.of(cell).color
         marker = facets.styles.mark_topology(facets.styles.topology(cell.labels["cell"]))
         bars = compute_bars(axes, center)
         sizes: dict[str, Any] = {"markersize": scale_marker(4.2), "elinewidth": scale_line(0.8)}
-        axes.errorbar(center.x, center.mean, bars, color=color, marker=marker, zorder=3, **sizes)
+        axes.errorbar(center.x, place_zeros(axes, center.mean), bars, color=color, marker=marker, zorder=3, **sizes)
         positions, values = seeds[id(cell)].T
-        axes.scatter(positions, values, s=scale_marker(2) ** 2, color=color, linewidths=0, alpha=0.6)
+        axes.scatter(positions, place_zeros(axes, values), s=scale_marker(2) ** 2, color=color, linewidths=0, alpha=0.6)
     for axes in panels.values():
         nest_markers(axes)
     mark_lost_seeds(panels, lost, metric)

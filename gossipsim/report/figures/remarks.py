@@ -9,7 +9,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.transforms import Bbox, TransformedBbox
 
-from gossipsim.report.figures.axes import get_zero_level, measure_width
+from gossipsim.report.figures.axes import measure_width, place_zeros
 from gossipsim.report.figures.frame import NEUTRAL
 from gossipsim.report.figures.settings import scale_line, scale_marker
 from gossipsim.report.style import Style
@@ -85,12 +85,9 @@ def mark_lost_seeds(panels: Mapping[str, Axes], points: Sequence[LostSeeds], met
 def _draw_hollow_mean(axes: Axes, point: LostSeeds) -> None:
     if point.mean is None:
         return
-    height = point.mean
-    if axes.get_yscale() == "log" and height < axes.get_ylim()[0]:
-        height = get_zero_level(axes)
     axes.plot(
         [point.x],
-        [height],
+        place_zeros(axes, [point.mean]),
         linestyle="",
         color=point.style.color,
         marker=point.style.marker,
