@@ -13,7 +13,7 @@ from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.differences import list_disparities
 from gossipsim.results.feasible_sets import is_unconstrained
 from gossipsim.results.lead import choose_wide_cost
-from gossipsim.results.metrics import COST_COUNTERS, RELATIVE, format_label, is_error
+from gossipsim.results.metrics import COST_COUNTERS, KNOWN_METRICS, RELATIVE, format_label, is_error
 from gossipsim.results.negative_errors import CAUSES, ends_negative
 from gossipsim.results.races import choose_race, find_cost_race, get_task_and_model
 from gossipsim.results.recorded_run import is_partial
@@ -86,11 +86,21 @@ def lacks_metric(cell: Cell, metric: str) -> bool:
 
 
 def explain_missing_metric(cells: Sequence[Cell], metric: str) -> str:
-    """Names the complete cells that lack the ranking metric, with the cause; "" if there are none."""
-    lacking = _name_affected(cells, lambda cell: lacks_metric(cell, metric))
-    if not lacking:
+    """Names the complete cells that a ranking leaves out for lack of its metric, with the cause; "" if there are none.
+
+    A task and model without that metric is ranked by its own, unless `rank_by` asks for this one.
+    """
+    if not cells:
         return ""
-    if len(lacking) == len(cells) and metric != cells[0].runs[0].rank_by:  # as in a figure of the logged steps
+    is_requested = metric == cells[0].runs[0].rank_by
+    known = KNOWN_METRICS.get(metric)
+    if not is_requested and known is not None and (known.kind == "counter" or not known.is_ranked):
+        return ""
+    ranked = {get_task_and_model(cell) for cell in cells if not lacks_metric(cell, metric)}
+    lacking = _name_affected(
+        cells, lambda cell: lacks_metric(cell, metric) and (is_requested or get_task_and_model(cell) in ranked)
+    )
+    if not lacking:
         return ""
     has_several_optimizers = build_grid(cells).count(["optimizer"]) > 1
     parts = []
