@@ -4,8 +4,14 @@ import math
 import re
 from collections.abc import Collection, Iterable, Sequence
 
-from gossipsim.results import COUNTERS, Cell, is_number, list_recorded_metrics
-from gossipsim.results.cells import clamp_rounding_error, clamp_summary, get_metric, has_negative_error
+from gossipsim.results import COUNTERS, Cell, is_number
+from gossipsim.results.cells import (
+    clamp_rounding_error,
+    clamp_summary,
+    get_metric,
+    has_negative_error,
+    list_shown_metrics,
+)
 from gossipsim.results.columns import clean_spread, format_bytes, format_spread, needs_exponent
 from gossipsim.results.contest import rank_cells
 from gossipsim.results.lead import choose_lead
@@ -54,7 +60,7 @@ def select_ranking_metric(cells: Sequence[Cell]) -> str | None:
 
 def select_column_metrics(cells: Sequence[Cell]) -> list[str]:
     """The metrics in the report's table: the known ones, a task's held-out metrics, and all that the user logged."""
-    metrics = list_recorded_metrics(cells)
+    metrics = list_shown_metrics(cells)
     logged = {name for cell in cells for run in cell.complete if run.own_loop for name in run.last}
     logged -= {*RECORDED_COUNTERS}
     columns = [

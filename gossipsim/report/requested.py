@@ -150,7 +150,8 @@ def _require_single_metric(results: Results, names: Sequence[str]) -> None:
 
 def _build_default_table(cells: Sequence[Cell], lead: Lead, form: str, spread: Spread) -> Table:
     if form == "csv":
-        return build_cell_table(cells, list(dict.fromkeys([*list_main_metrics(cells), *lead.scores])))
+        metrics = [*list_main_metrics(cells, for_programs=True), *lead.scores]
+        return build_cell_table(cells, list(dict.fromkeys(metrics)))
     if form == "latex":
         return fit_paper_table(cells, lead, spread)
     return build_lead_table(cells, lead, list_main_metrics(cells))

@@ -41,6 +41,7 @@ from gossipsim.results.cells import (
     get_metric,
     get_ranking_mode,
     label_metric,
+    list_shown_metrics,
 )
 from gossipsim.results.contest import Contest, Ranking
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Grid
@@ -414,10 +415,11 @@ def build_first_table(cells: Sequence[Cell], settings: Mapping[str, Setting], le
     return replace(build_cell_table(cells, metrics, rank_by=next(iter(lead.scores), None)), explanation=lead.note)
 
 
-def list_main_metrics(cells: Sequence[Cell]) -> list[str]:
-    """The main metrics of the averaged model, beginning with the leading one."""
+def list_main_metrics(cells: Sequence[Cell], *, for_programs: bool = False) -> list[str]:
+    """The main metrics of the averaged model, beginning with the leading one. Programs also get constant columns."""
+    metrics = list_recorded_metrics(cells) if for_programs else list_shown_metrics(cells)
     lead = choose_lead(cells)
-    main = report_metrics.select_main_metrics(list_recorded_metrics(cells), cells[0].modes if cells else None)
+    main = report_metrics.select_main_metrics(metrics, cells[0].modes if cells else None)
     return list(dict.fromkeys(filter(None, [lead.averaged or lead.metric, *main])))
 
 

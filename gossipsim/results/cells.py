@@ -40,7 +40,7 @@ from gossipsim.results.metrics import (
 from gossipsim.results.negative_errors import ends_negative, is_clearly_negative
 from gossipsim.results.networks import name_graph_replacement
 from gossipsim.results.rank_by import add_targets, list_deciding_names, name_without_test_data
-from gossipsim.results.recorded_run import PARTIAL_METRICS, count_tokens, is_partial
+from gossipsim.results.recorded_run import PARTIAL_METRICS, count_tokens, has_one_node, is_partial
 from gossipsim.results.run_metrics import Metric, resolve_metric
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.statistics import Summary, summarize
@@ -638,6 +638,12 @@ def name_metric(metric: str, runs: Iterable[Run]) -> str:
 def list_recorded_metrics(cells: Iterable[Cell]) -> list[str]:
     """Names of the numbers that complete runs end with, in the order in which they were recorded."""
     return list(dict.fromkeys(name for cell in cells for run in cell.complete for name in run.last))
+
+
+def list_shown_metrics(cells: Sequence[Cell]) -> list[str]:
+    """The :func:`list_recorded_metrics` from which tables for people choose. One node has no consensus error."""
+    is_centralized = all(has_one_node(run) for cell in cells for run in cell.runs)
+    return [name for name in list_recorded_metrics(cells) if name != "consensus" or not is_centralized]
 
 
 def list_plotted_metrics(cells: Iterable[Cell]) -> list[str]:

@@ -19,7 +19,7 @@ from gossipsim.results.cells import (
     describe_node_sample,
     find_rank_by,
     get_metric,
-    list_recorded_metrics,
+    list_shown_metrics,
     name_metric,
 )
 from gossipsim.results.frontier import choose_cost, read_cost
@@ -255,7 +255,7 @@ def select_terminal_metrics(cells: Sequence[Cell], lead: Lead) -> list[str]:
     """The columns of the table that ends a run, and of printed results."""
     if not cells:
         return []
-    return lead.extend(select_headline_metrics(list_recorded_metrics(cells), cells[0].modes)[:MAX_TERMINAL_METRICS])
+    return lead.extend(select_headline_metrics(list_shown_metrics(cells), cells[0].modes)[:MAX_TERMINAL_METRICS])
 
 
 def _choose_models(runs: Sequence[Run], metric: str) -> Lead:
