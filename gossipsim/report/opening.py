@@ -20,8 +20,6 @@ What the headline compares:
 - A figure's `lines` are compared whatever they differ in, and each of its `panels` by itself. `within` replaces both.
 - Curves of different lengths are compared where the shortest ends, unless they have a budget.
 - The default cost is simulated time if the runs record it, otherwise bytes, or steps if nothing is sent.
-- If costs differ widely, the rival is the cheapest cell that is close to the best. *Close* means within one point of
-  accuracy, a factor of two in an error such as `suboptimality`, or 2% of another metric.
 """
 
 from collections.abc import Sequence

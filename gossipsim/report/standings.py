@@ -19,30 +19,18 @@ from gossipsim.results.cells import build_grid, get_metric, label_metric, list_k
 from gossipsim.results.contest import Contest, Doubt, Ranking, get_ranking_mean
 from gossipsim.results.coordinates import TOPOLOGY, is_name
 from gossipsim.results.effects import measure_margin
-from gossipsim.results.frontier import list_frontier
 from gossipsim.results.matching import find_line
 from gossipsim.results.metrics import (
     COST_COUNTERS,
     format_label,
     is_cost,
     is_error,
-    is_never_negative,
     prefers_log_scale,
 )
 from gossipsim.results.races import Race
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.rivals import METHODS, compares_topologies, get_within, list_conditions
 from gossipsim.results.targets import read_metric
-
-CLOSE_POINTS = 0.01
-"""An accuracy within one point is close, as papers on compression count it."""
-
-CLOSE_FRACTION = 0.02
-"""Another score or a loss is close within this fraction."""
-
-CLOSE_ERROR_FRACTION = 0.5
-NEGLIGIBLE_ERROR = 1e-12
-"""An error spans decades, so it is close within a factor of two, or if both are at the level of rounding."""
 
 _STALLED_CHANGE = 0.1  # at the slowest usual rate, 1/sqrt(k), an error falls by 29% in the second half
 
@@ -96,28 +84,12 @@ class Standing:
 
     def _choose_rival(self) -> Cell:
         best, *others = self.ranking.ranked
-        if self.opening.kind == "trade" and (cheaper := self._choose_cheaper()):
-            return cheaper
         methods = [key for path, key in self.settings.items() if path in METHODS]
         of_other_lines = [cell for cell in others if self._name_line(cell) != self._name_line(best)]
         of_other_methods = [cell for cell in of_other_lines if locate_cell(cell, methods) != locate_cell(best, methods)]
         if best.coordinates.graph_replacement:  # a baseline is there to be compared with the graphs
             of_other_methods.sort(key=lambda cell: bool(cell.coordinates.graph_replacement))
         return (of_other_methods or of_other_lines or others)[0]
-
-    def _choose_cheaper(self) -> Cell | None:
-        """The cheapest cell that is close to the best, or else the best of the cheaper ones."""
-        frontier = list_frontier(self.ranking.ranked, self.metric, self.opening.over)
-        cheaper = [cell for _, cell in frontier[:-1] if cell is not self.ranking.best]
-        return next(iter([*filter(self._is_close, cheaper), *reversed(cheaper)]), None)
-
-    def _is_close(self, cell: Cell) -> bool:
-        values = [get_ranking_mean(member, self.metric) or 0.0 for member in (cell, self.ranking.best)]
-        if is_share(self.ranking.cells, self.metric):
-            return math.isclose(*values, abs_tol=CLOSE_POINTS)
-        if is_never_negative(self.metric):
-            return math.isclose(*values, rel_tol=CLOSE_ERROR_FRACTION, abs_tol=NEGLIGIBLE_ERROR)
-        return math.isclose(*values, rel_tol=CLOSE_FRACTION)
 
     @property
     def spread(self) -> float:
@@ -134,7 +106,10 @@ class Standing:
         race = self.ranking.race
         claim = self._describe_race(race) if race else self._describe_values()
         doubt = self.duel.doubt if self.duel else None
-        if doubt and self._needs_words(doubt):
+        if self.duel and doubt and doubt.reason == "chance":
+            pair = f"{self._name_at_best(self.duel.best)} from {self._name_at_best(self.duel.rival)}"
+            claim = f"{doubt.seeds} seeds do not separate {pair}{self._within}: {claim}"
+        elif doubt and self._needs_words(doubt):
             claim += f", but {explain_doubt(doubt)}"
         sentences = [f"{claim}.", *self._describe_third_cells()]
         if race and (behind := self._first_behind):
@@ -153,21 +128,28 @@ class Standing:
         names = list(map(self._name_at_best, cells))
         cost = self._choose_cost(cells)
         values = [self._format(cell, cost) for cell in cells]
-        within = f" within {self.limit}" if self.limit else ""
+        within = self._within
         if is_cost(self.metric):
             against = f", against {values[1]} with {names[1]}" if duel else ""
             return f"{names[0]} reaches the target after {values[0]}{against}"
         if duel is None:
             return f"{names[0]} reaches {values[0]}{within}"
-        if duel.gap is None:
-            return f"{names[0]} is level with {names[1]}{within}: {values[0]} against {values[1]}"
-        size = duel.gap.format_size()
-        if not (duel.gap.factor or self.ranking.measures_error or get_metric(cells, self.metric).field in COUNTERS):
-            amount, *means = duel.gap.format_beside(*(get_ranking_mean(cell, self.metric) or 0.0 for cell in cells))
-            size = duel.gap.add_unit(amount)
-            unit = "%" if duel.gap.in_points else ""
-            values = [self._format(cell, cost, mean + unit) for cell, mean in zip(cells, means, strict=True)]
-        return f"{names[0]} leads {names[1]} by {size}{within}: {values[0]} against {values[1]}"
+        verdict = f"is level with {names[1]}"
+        if duel.gap is not None:
+            size = duel.gap.format_size()
+            if not (duel.gap.factor or self.ranking.measures_error or get_metric(cells, self.metric).field in COUNTERS):
+                amount, *means = duel.gap.format_beside(*(get_ranking_mean(cell, self.metric) or 0.0 for cell in cells))
+                size = duel.gap.add_unit(amount)
+                unit = "%" if duel.gap.in_points else ""
+                values = [self._format(cell, cost, mean + unit) for cell, mean in zip(cells, means, strict=True)]
+            verdict = f"leads {names[1]} by {size}"
+        if duel.doubt and duel.doubt.reason == "chance":  # the sentence begins with that verdict
+            return f"{values[0]} against {values[1]}"
+        return f"{names[0]} {verdict}{within}: {values[0]} against {values[1]}"
+
+    @property
+    def _within(self) -> str:
+        return f" within {self.limit}" if self.limit else ""
 
     def _describe_race(self, race: Race) -> str:
         """Such as "EXTRA reaches 1e-10 with 77 kB in 60 steps; tracking needs 307 kB in 120"."""

@@ -68,7 +68,7 @@ def test_one_pair_of_three_is_not_significant_by_itself(tmp_path: Path) -> None:
     assert "c beats a by 22.7 points" in build_headline(tmp_path / "starred", accuracies)
     accuracies["ring", "b"] = (0.7, 0.9, 0.5)
     text = build_headline(tmp_path / "tied", accuracies)
-    assert "c leads b by 12.7 points: 82.7% against 70.0%, but 3 seeds are too few to be sure" in text
+    assert "3 seeds do not separate c from b: 82.7% against 70.0%" in text
     assert "to be sure among 3 pairs" in text
 
 
@@ -88,7 +88,7 @@ def test_equal_differences_of_all_seeds_are_not_taken_for_certainty(tmp_path: Pa
     accuracies = {("ring", "a"): (0.90, 0.92, 0.94), ("ring", "b"): (0.91, 0.93, 0.95)}
     _, high = stats.ttest_ind(*reversed(accuracies.values()), equal_var=False).confidence_interval()
     text = build_headline(tmp_path, accuracies)
-    assert "b leads a by 1.0 points: 93.0% against 92.0%, but 3 seeds are too few to be sure." in text
+    assert "3 seeds do not separate b from a: 93.0% against 92.0%." in text
     assert f"to {100 * high:.1f})" in text
 
 

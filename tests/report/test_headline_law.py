@@ -17,7 +17,7 @@ COST = "steps_to_test_accuracy_0.9"
 NAME = r"(?:method|radius=)\d"
 NUMBER = r"\d+(?:\.\d+)?"
 VERDICTS = {
-    "chance": "too few to be sure|seeds, that may be chance|no difference is significant|not significant",
+    "chance": "seeds do not separate|too few to be sure|seeds, that may be chance|no difference is significant|not significant",
     "one seed": "with one seed",
     "no variance": "no test without variance",
 }
@@ -145,12 +145,18 @@ def check_line(text, condition):
         assert set(names) == condition.winners
         assert re.search("is level with| tie: ", first)
         return
-    assert names == [condition.best.name, condition.rival.name]
+    is_chance = condition.verdict == "chance"
+    assert names == [condition.best.name, condition.rival.name] * (2 if is_chance and condition.metric == COST else 1)
+    assert first.startswith(f"{len(condition.best.values)} seeds do not separate") == is_chance
     assert read_verdict(first) == condition.verdict
-    assert (", but " in first) == (condition.verdict != "significant")
+    assert (", but " in first) == (condition.verdict not in ("significant", "chance"))
     means = np.array([condition.best.values.mean(), condition.rival.values.mean()])
     if condition.metric == COST:
         check_numbers(re.search(rf"in ({NUMBER}) steps; .* needs ({NUMBER})", first).groups(), means)
+    elif is_chance:
+        assert "leads" not in first
+        numbers = re.search(rf": ({NUMBER}).* against ({NUMBER})", first).groups()
+        check_numbers(numbers, means * (100 if "%" in first else 1))
     else:
         numbers = re.search(rf" by ({NUMBER}).*: ({NUMBER}).* against ({NUMBER})", first).groups()
         check_numbers(numbers, [condition.measure_lead(condition.rival), *means * (100 if "%" in first else 1)])
