@@ -17,7 +17,7 @@ COST = "steps_to_test_accuracy_0.9"
 NAME = r"(?:method|radius=)\d"
 NUMBER = r"\d+(?:\.\d+)?"
 VERDICTS = {
-    "chance": "seeds do not separate|too few to be sure|seeds, that may be chance|no difference is significant|not significant",
+    "chance": "not separate|too few to be sure|seeds, that may be chance|no difference is significant|not significant",
     "one seed": "with one seed",
     "no variance": "no test without variance",
 }
