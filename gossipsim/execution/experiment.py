@@ -21,6 +21,7 @@ from gossipsim.execution.copies import copy_result, read_origin
 from gossipsim.execution.environment import describe_commit, describe_environment, find_script
 from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.newest import find_replaced
+from gossipsim.execution.options import CREATES_NAMED_EXPERIMENT
 from gossipsim.execution.replay import REFUTATIONS
 from gossipsim.execution.reuse import find_matches
 from gossipsim.execution.run_entry import RunEntry
@@ -116,7 +117,7 @@ class Experiment:
                 directory = cls.choose_directory(plan, evidence, exp_id=exp_id, new=new, debug=debug)
                 if directory is None:
                     evidence.examine(plan)  # first, so that a stop during the trials leaves no empty experiment
-                    directory = create_next_experiment(Path(plan.workflow))
+                    directory = _create_directory(Path(plan.workflow), exp_id)
                     if new:
                         (directory / FRESH).touch()
             with _as_config_error():
@@ -228,6 +229,8 @@ class Experiment:
         if exp_id is not None:
             directory = workflow / f"exp_{exp_id:04d}"
             if directory not in existing:
+                if CREATES_NAMED_EXPERIMENT.get():
+                    return None
                 names = ", ".join(path.name for path in existing) or "none"
                 raise ConfigError([f"--exp-id {exp_id}: {directory} does not exist (there: {names})"])
             return directory
@@ -453,3 +456,11 @@ def _compute_plan_key(plan: Plan) -> str:
     """The same in all stages of a study."""
     protocol = to_canonical_json([plan.selection, plan.study.seeds]) if plan.study else ""
     return hashlib.sha256(("".join(run.key for run in plan.first_stage.runs) + protocol).encode()).hexdigest()
+
+
+def _create_directory(workflow: Path, exp_id: int | None) -> Path:
+    if exp_id is None:
+        return create_next_experiment(workflow)
+    directory = workflow / f"exp_{exp_id:04d}"
+    directory.mkdir(parents=True, exist_ok=True)
+    return directory

@@ -34,7 +34,7 @@ from gossipsim.execution.layout import choose_layout
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.machines import Disk, describe_first_machine, warn_about_other_disks
 from gossipsim.execution.newest import warn_about_conflicts
-from gossipsim.execution.options import Options
+from gossipsim.execution.options import CREATES_NAMED_EXPERIMENT, Options
 from gossipsim.execution.post_mortem import PostMortem
 from gossipsim.execution.preparation import count_copies, describe_changes, describe_unextended, prepare_runs
 from gossipsim.execution.progress.snapshot import read_criteria
@@ -48,7 +48,7 @@ from gossipsim.execution.warning_reporter import WarningReporter
 from gossipsim.execution.work_ahead import WorkAhead
 from gossipsim.results import CannotWrite, Results, load
 from gossipsim.results.cells import Run
-from gossipsim.results.files import INPUTS, mark_as_last_used
+from gossipsim.results.files import INPUTS, find_experiments, mark_as_last_used
 from gossipsim.results.lock import HeldLocks
 from gossipsim.spec import explain_shadowing, format_error_line
 from gossipsim.utils.garbage import reduce_garbage_collection
@@ -131,6 +131,11 @@ class Stage:
     def open_experiment(self, plan: Plan) -> AbstractContextManager[Experiment]:
         if not self.options.new:
             self.warnings.add(warn_about_other_disks(self.disks, Path(plan.workflow), self.options.exp_id))
+        if self.options.exp_id is not None and CREATES_NAMED_EXPERIMENT.get():
+            name = f"exp_{self.options.exp_id:04d}"
+            existing = [path.name for path in find_experiments(Path(plan.workflow))]
+            if name not in existing:
+                print_plain(self.console, f"creating {name} (existing experiments: {', '.join(existing) or 'none'})")
         return Experiment.open(
             plan,
             self.evidence,
