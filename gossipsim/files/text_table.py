@@ -461,8 +461,9 @@ def _has_names(row: Row, below: Sequence[Row], matrix: bool, square: bool) -> bo
             return False
         raise ValueError("there are no rows below the names of the columns")
     all_columns = list(zip(*below, strict=True))
-    if square and not row[0] and list(all_columns[0]) == list(row[1 : len(below) + 1]):
-        return True  # the rows have the same labels
+    repeats_labels = not row[0] and list(all_columns[0]) == list(row[1 : len(below) + 1])
+    if square and repeats_labels and all(below[0]):  # a symmetric table with an empty diagonal also repeats its values
+        return True
     columns = all_columns[-len(row) :]  # R writes no cell above the row names
     if _has_unnamed_index(row, below) and _is_index(all_columns[0]):
         # Beside other numbers, an empty first cell may be a missing value.
