@@ -144,7 +144,8 @@ class Unpacking:
         entries = {name: batch[name] for name in batch if name != self._target or self.passes_labels}
         input_name = self._input or find_usual_input(entries)
         kwargs = {name: value for name, value in entries.items() if self._takes_any or name in self._parameters}
-        if self._input in entries and self._parameters and self._input not in self._parameters:
+        is_unnamed = bool(self._parameters) and self._input not in self._parameters and not self._takes_any
+        if is_unnamed and isinstance(entries.get(self._input), Tensor):  # `collate` may have made the input from a path
             kwargs.pop(self._parameters[0], None)  # the input replaces an entry with the name of that parameter
         elif not self._parameters or self._parameters[0] in entries or input_name in self._parameters:
             return model(**kwargs), batch[self._target]

@@ -66,6 +66,15 @@ def test_explicit_input_wins(form):
     assert_trains_on(RAW, Named(), to_samples(image=RAW, pixel_values=X), input="image", **form)
 
 
+def test_explicit_input_may_be_what_collate_loads():
+    def collate(samples):
+        paths = [sample["path"] for sample in samples]
+        rows = [int(path) for path in paths]
+        return {"path": paths, "pixel_values": X[rows], "label": Y[rows]}
+
+    assert_trains_on(X, Named(), to_samples(path=list(map(str, range(len(Y))))), input="path", collate=collate)
+
+
 @FORMS
 def test_further_argument_stays_one(form):
     assert_trains_on(RAW + 2 * X, Both(), to_samples(image=RAW, pixel_values=X), **form)
