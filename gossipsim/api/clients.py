@@ -72,6 +72,9 @@ def order_by_clients(arguments: Mapping[str, Any]) -> dict[str, PerNode]:
         names = tuple(map(str, list_clients(partition))) or read_saved_partition(partition).names
         roles = ["initial", "test", "val"]
     ordered = {}
+    if isinstance(train, PerNode) and train.given_positions:
+        listed = [role for role in ("initial", "test", "val") if isinstance(arguments[role], PerNode)]
+        ordered = {role: train.sort_alike(arguments[role]) for role in listed}
     for role in roles:
         if names and isinstance(given := arguments[role], PerNode) and given.names:
             if differing := sorted({*names} ^ {*given.names}):

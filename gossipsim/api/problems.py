@@ -106,10 +106,14 @@ class FunctionProblem:
         **arguments: Any,
     ) -> None:
         grad = None if arguments["grad"] is False else arguments["grad"]
+        data = arguments["data"]
+        if moved := [given for given in (data, x0) if isinstance(given, PerNode) and given.given_positions]:
+            functions, grad, data = map(moved[0].sort_alike, (functions, grad, data))
+            x0 = moved[0].sort_alike(x0) if isinstance(x0, PerNode) else x0
         self._has_batches = has_batches
         self._needs_gradient = needs_gradient
         self.has_gradient = True
-        data = arguments["data"].data if isinstance(arguments["data"], PerNode) else arguments["data"]
+        data = data.data if isinstance(data, PerNode) else data
         listed_starts = x0.data if isinstance(x0, PerNode) else None
         self.nodes = _count_nodes(nodes, [functions, data, grad, listed_starts])
 

@@ -35,10 +35,15 @@ from gossipsim.world.hosting import Hosting, get_hosting
 
 @dataclass(frozen=True)
 class PerNode:
-    """The data of each node, created by :func:`per_node`, and the names of the clients if they have any."""
+    """The data of each node, created by :func:`per_node`, and the names of the clients if they have any.
+
+    Attributes:
+        given_positions: The position of each client in the user's dict, if sorting has moved them.
+    """
 
     data: tuple[Any, ...] | Callable[[int], Any]
     names: tuple[str, ...] = ()
+    given_positions: tuple[int, ...] = ()
 
     def __key_state__(self) -> dict[str, Any]:
         """The attributes in stored keys. The fingerprint of a run covers the names."""
@@ -51,6 +56,14 @@ class PerNode:
         if nodes not in (None, 1, len(self.data)):  # one node pools the data
             raise ValueError(f"has data for {len(self.data)} nodes, but the run has {nodes}")
         return self.data
+
+    def sort_alike(self, other: Any) -> Any:
+        """Moves the entries of a list, or of `per_node` of a list, as the clients have moved. Other values stay."""
+        if isinstance(other, PerNode):
+            return other if other.names else PerNode(self.sort_alike(other.data))
+        if self.given_positions and isinstance(other, list | tuple) and len(other) == len(self.given_positions):
+            return tuple(other[position] for position in self.given_positions)
+        return other
 
 
 def per_node(data: Iterable[Any] | Callable[[int], Any]) -> PerNode:
@@ -75,10 +88,12 @@ def per_node(data: Iterable[Any] | Callable[[int], Any]) -> PerNode:
     if callable(data):
         return PerNode(data)
     if isinstance(data, Mapping) and data and (is_dict_of_sets(data) or not _is_dict_of_arrays(data)):
-        by_name = {str(client): client for client in data}
-        numbers = list(map(str, range(len(data))))
-        clients = [by_name[number] for number in numbers] if by_name.keys() == {*numbers} else list(data)
-        return PerNode(tuple(data[client] for client in clients), tuple(map(str, clients)))
+        entries, names = tuple(data.values()), tuple(map(str, data))
+        numbers = tuple(map(str, range(len(data))))
+        if names == numbers or {*names} != {*numbers}:
+            return PerNode(entries, names)
+        positions = tuple(sorted(range(len(names)), key=lambda position: int(names[position])))
+        return PerNode(tuple(entries[position] for position in positions), numbers, positions)
     if isinstance(data, str | Mapping | Dataset | DataLoader) or not (entries := tuple(data)):
         raise ValueError("per_node takes a list or a dict with the data of each node, or a function of the node's ID")
     return PerNode(entries)

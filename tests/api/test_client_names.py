@@ -140,6 +140,28 @@ def test_links_follow_the_clients(names, labels):
     assert by_name.last["sim_time"] == by_position.last["sim_time"] < 50
 
 
+@pytest.mark.slow
+def test_list_of_test_sets_stays_with_its_sorted_clients():
+    clients = {node: (X[SHARDS[node]], Y[SHARDS[node]]) for node in ORDER}
+    by_position, by_name = (
+        train(gs.per_node(clients), test=gs.per_node(test), mixing=W) for test in (list(clients.values()), clients)
+    )
+    assert_gossips(by_position)
+    assert by_position.last["own_test_loss_mean"] == by_name.last["own_test_loss_mean"]
+
+
+def test_list_of_functions_stays_with_its_sorted_data():
+    functions = [lambda x, data, scale=scale: scale * (x - data[0]).square().mean() for scale in (3.0, 1.0)]
+    data = gs.per_node({1: (torch.ones(1, 1), torch.ones(1)), 0: (torch.zeros(1, 1), torch.ones(1))})
+    run = gs.minimize(functions, torch.zeros(1), data=data, lr=0.1, steps=1).runs[0]
+    assert run.history[0]["train_loss"] == (3 * 1 + 1 * 0) / 2
+
+
+def test_symmetric_table_with_an_empty_diagonal_has_no_labels(tmp_path):
+    (tmp_path / "ping.csv").write_text(",30,40\n30,,12\n40,12,\n")
+    assert gs.network.PerEdge(path="ping.csv").matrix[0, 1:].tolist() == [30, 40]
+
+
 @pytest.mark.parametrize(("keys", "names"), [([2, 0, 1], "012"), (["1", "0"], "01"), ([3, 1, 2], "312"), ("ba", "ba")])
 def test_per_node_sorts_only_the_numbers_from_zero(keys, names):
     clients = gs.per_node({key: f"{key}.csv" for key in keys})
