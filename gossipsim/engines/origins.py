@@ -86,6 +86,7 @@ class Origins:
             return
         if self._X.is_cpu:
             self._mark_where(rows, find_non_finite_rows(self._X[rows]), Cause.WEIGHTS)
+        losses = losses.to(self._X.device, non_blocking=losses.is_cpu)  # the user may compute a loss on the CPU
         self._mark_where(rows, ~losses.isfinite().reshape(-1), Cause.LOSS)
 
     def check_optimizer_step(self, rows: slice, X: Tensor, gradients: Iterable[Tensor | None]) -> None:
