@@ -127,13 +127,13 @@ def killing(name: str, when: int, ending: str) -> Callable[[], None]:
         calls = [0]
         plain = getattr(os, name)
 
-        def call(*arguments: Any) -> Any:
+        def call(*arguments: Any, **options: Any) -> Any:
             target = arguments[-1]
             named = os.readlink(f"/proc/self/fd/{target}") if isinstance(target, int) else str(target)
             calls[0] += ending in named and "step_" in named
             if calls[0] == when:
                 os.kill(os.getpid(), signal.SIGKILL)
-            return plain(*arguments)
+            return plain(*arguments, **options)
 
         setattr(os, name, call)
 
