@@ -44,6 +44,7 @@ COMPRESSORS = {
     "Sign": spec("gossipsim.compression.Sign"),
     "QSGD": spec("gossipsim.compression.QSGD", levels=7, block=64, unbiased=False),
     "LowRank": spec("gossipsim.compression.LowRank", rank=2),
+    "PerLayer": spec("gossipsim.compression.PerLayer", compressor=spec("gossipsim.compression.TopK", fraction=0.05)),
 }
 
 TOPOLOGIES = {"RelaySGD": "networkx.path_graph", "CECA": "gossipsim.network.CECA"}
