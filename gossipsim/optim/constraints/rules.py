@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
-from gossipsim.optim.constraints.base import ConstraintSet, Place, initial_norm
+from gossipsim.optim.constraints.base import ConstraintSet, Place, Scaled, initial_norm
 from gossipsim.optim.constraints.stacks import report_guess
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import get_spelling
@@ -109,8 +109,8 @@ def suggest_rule(feasible_set: ConstraintSet, places: Sequence[Place]) -> str:
 
 
 def _to_spec(value: object) -> dict[str, object]:
-    """A set as a file gives it. Raises TypeError for any other object."""
-    if not isinstance(value, ConstraintSet) or not dataclasses.is_dataclass(value):
+    """A set with a radius, as a file gives it. Raises TypeError for any other object."""
+    if not isinstance(value, Scaled):
         raise TypeError(f"{value!r} has no spec")
     kind = type(value)
     path = kind.__name__ if kind.__module__.startswith("gossipsim.") else f"{kind.__module__}.{kind.__qualname__}"
