@@ -26,6 +26,7 @@ from gossipsim.spec.locate import NEEDS_UNIX, UNIX_MODULES
 from gossipsim.utils.allocator import keep_freed_memory
 from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.utils.named_warnings import WarningText
+from gossipsim.utils.spelling import COMMAND, use_spelling
 from gossipsim.utils.text_table import Column, fit_table
 from gossipsim.utils.write_errors import CannotWrite
 
@@ -53,7 +54,7 @@ def run_app(app: typer.Typer) -> None:
     errors.lasting = True
     sys.stdout, sys.stderr = cast(TextIO, output), cast(TextIO, errors)
     try:
-        with exit_on_known_errors():
+        with exit_on_known_errors(), use_spelling(COMMAND):
             app()
     except SystemExit as exit_request:
         if output.has_failed():

@@ -44,6 +44,12 @@ def get_spelling() -> Spelling:
     return _current.get()
 
 
+def has_json_entrance() -> bool:
+    """Whether the settings come from a file. False if the user's code has called a part by itself."""
+    spelling = _current.get(None)
+    return spelling is not None and spelling.has_json
+
+
 @contextmanager
 def use_spelling(spelling: Spelling) -> Iterator[None]:
     token = _current.set(spelling)

@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from gossipsim.optim.constraints.base import ConstraintSet, Place, Scaled, initial_norm
 from gossipsim.optim.constraints.stacks import report_guess
 from gossipsim.utils.named_warnings import WarningText
-from gossipsim.utils.spelling import get_spelling
+from gossipsim.utils.spelling import has_json_entrance
 
 
 def _check_set(field: str, value: object) -> None:
@@ -100,7 +100,7 @@ def suggest_rule(feasible_set: ConstraintSet, places: Sequence[Place]) -> str:
         is_too_wide = any(fnmatchcase(other, pattern) for other in scaled)
         patterns.append(name if is_too_wide else pattern)
     patterns = list(dict.fromkeys(patterns))
-    if get_spelling().has_json:
+    if has_json_entrance():
         sets = dict.fromkeys(patterns, {"class": "Unconstrained"})  # noqa: RUF024  it is only printed
         rule = {"class": "ByName", "params": {"sets": sets, "default": feasible_set}}
         with suppress(TypeError):  # an argument that JSON cannot express
