@@ -10,6 +10,7 @@ import torch
 from torch import nn
 from torch.nn.functional import cosine_similarity, cross_entropy
 
+from gossipsim.engines.origins import Cause
 from gossipsim.nodes import RowLayout
 from gossipsim.trainers import adapter_error, batch_metrics, consensus, metrics
 from gossipsim.trainers.buffers import combine_buffers, read_node_buffers
@@ -97,9 +98,9 @@ def test_the_first_non_finite_node_is_found_by_its_loss_or_its_row():
     run.nodes.step_clock.step = 5
     assert ConsensusState(run.evaluator.reported).find_first_non_finite() is None
     run.nodes.X[1, 0] = math.inf
-    assert ConsensusState(run.evaluator.reported).find_first_non_finite() == (1, 5)
+    assert ConsensusState(run.evaluator.reported).find_first_non_finite() == (1, 5, Cause.WEIGHTS)
     run.nodes.finiteness.since[3] = 2
-    assert ConsensusState(run.evaluator.reported).find_first_non_finite() == (3, 2)
+    assert ConsensusState(run.evaluator.reported).find_first_non_finite() == (3, 2, Cause.LOSS)
 
 
 def test_one_diverged_node_is_the_worst():
