@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
@@ -21,7 +22,6 @@ from gossipsim.execution.copies import copy_result, read_origin
 from gossipsim.execution.environment import describe_commit, describe_environment, find_script
 from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.newest import find_replaced
-from gossipsim.execution.options import CREATES_NAMED_EXPERIMENT
 from gossipsim.execution.replay import REFUTATIONS
 from gossipsim.execution.reuse import find_matches
 from gossipsim.execution.run_entry import RunEntry
@@ -69,6 +69,9 @@ FRESH = ".fresh"
 
 MAX_LISTED = 10
 """Maximum number of damaged results that are listed one by one."""
+
+CREATES_NAMED_EXPERIMENT = ContextVar("creates_named_experiment", default=False)
+"""Whether `exp_id` may name a new experiment, as in gossip-fw-bench. Otherwise, a typo is refused."""
 
 
 class Experiment:

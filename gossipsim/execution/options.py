@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,9 +11,6 @@ from gossipsim.spec import format_dotted_path
 
 if TYPE_CHECKING:
     from gossipsim.config import Issue
-
-CREATES_NAMED_EXPERIMENT = ContextVar("creates_named_experiment", default=False)
-"""Whether `exp_id` may name a new experiment, as in gossip-fw-bench. Otherwise, a typo is refused."""
 
 
 @dataclass(frozen=True)

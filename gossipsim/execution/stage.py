@@ -28,13 +28,13 @@ from gossipsim.execution.executor import (
     RunWarnings,
     TotalStepsWriter,
 )
-from gossipsim.execution.experiment import Experiment
+from gossipsim.execution.experiment import CREATES_NAMED_EXPERIMENT, Experiment
 from gossipsim.execution.header import Header
 from gossipsim.execution.layout import choose_layout
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.machines import Disk, describe_first_machine, warn_about_other_disks
 from gossipsim.execution.newest import warn_about_conflicts
-from gossipsim.execution.options import CREATES_NAMED_EXPERIMENT, Options
+from gossipsim.execution.options import Options
 from gossipsim.execution.post_mortem import PostMortem
 from gossipsim.execution.preparation import count_copies, describe_changes, describe_unextended, prepare_runs
 from gossipsim.execution.progress.snapshot import read_criteria
