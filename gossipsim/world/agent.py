@@ -111,7 +111,7 @@ def require_machines() -> None:
     """Makes each rendezvous of this process raise MissingMachines if it ends below the minimum of `--nnodes`.
 
     torchrun drops a machine whose last heartbeat looks older than 15 s by the local clock, even from a complete
-    rendezvous. More patience is no remedy: an agent that was stopped while it waited would keep its place.
+    rendezvous. A longer timeout does not help: an agent that was stopped while it waited would keep its place.
     """
     meet = DynamicRendezvousHandler.next_rendezvous
 

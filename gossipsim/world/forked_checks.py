@@ -98,7 +98,7 @@ def merge_checks(procedure: Callable[[], object]) -> None:
             is_complete = False
         new = {key: log for key, log in _call.answers.items() if key not in known}
         has_errors = any("error" in answer for log in new.values() for answer in log)
-        # An error that no check has raised, such as a misspelled setting, is no reason to repeat the checks.
+        # Errors from outside the checks, such as a misspelled setting, do not require a repeat.
         return None if has_errors and not is_complete else new
 
     if is_in_trial_fork():
