@@ -27,10 +27,10 @@ def match_names(names: Sequence[str], labels: Sequence[str]) -> list[int] | None
             respelled[_normalize(label)].append(position)
     positions = []
     for name in names:
-        found = [exact[name]] if name in exact else respelled.pop(_normalize(name), [])
-        if len(found) != 1:
+        candidates = [exact[name]] if name in exact else respelled.pop(_normalize(name), [])
+        if len(candidates) != 1:
             return None
-        positions += found
+        positions += candidates
     return positions
 
 

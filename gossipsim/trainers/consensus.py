@@ -112,12 +112,12 @@ def read_marks(nodes: Nodes) -> torch.Tensor:
     is_non_finite = find_non_finite_rows(nodes.X).cpu().numpy() & (nodes.step > 0)
     marks = torch.zeros(len(nodes.X), dtype=torch.float64)
     for k in np.flatnonzero(is_non_finite | (finiteness.since > 0)).tolist():
-        found = [int(finiteness.origins.marks[k])]
+        candidates = [int(finiteness.origins.marks[k])]
         if since := int(finiteness.since[k]):
-            found.append(encode_mark(since, LAST_OPERATION - 1, Cause.LOSS))
+            candidates.append(encode_mark(since, LAST_OPERATION - 1, Cause.LOSS))
         if is_non_finite[k]:  # possibly only since the exchange, from another node
-            found.append(encode_mark(nodes.step, LAST_OPERATION, Cause.WEIGHTS))
-        marks[k] = min(filter(None, found))
+            candidates.append(encode_mark(nodes.step, LAST_OPERATION, Cause.WEIGHTS))
+        marks[k] = min(filter(None, candidates))
     return marks
 
 
