@@ -103,8 +103,9 @@ class ThreadedMailbox:
         for peer in peers:
             self._unread[peer] = deque()
             self._listened.add(peer)
-            self._threads[peer] = threading.Thread(target=self._receive_letters, args=(peer,), daemon=True)
-            self._threads[peer].start()
+            listener = threading.Thread(target=self._receive_letters, args=(peer,), name="gossipsim-mail", daemon=True)
+            self._threads[peer] = listener
+            listener.start()
 
     def count_unread(self, peer: int) -> int:
         if peer in self._errors:

@@ -139,16 +139,18 @@ def test_a_node_waits_only_for_a_swap_of_max_age() -> None:
         for step in range(7):
             _step(model, optimizer, 1.0, 0.6 * (rank == 0 and step == 0))
             ends.append(time.monotonic() - start)
-        threads = threading.active_count()
+            if step == 0:  # later, the peer may have sent its last letter, which ends the listener
+                listeners = [thread for thread in threading.enumerate() if thread.name == "gossipsim-mail"]
         gossip.join()
-        time.sleep(0.05)
-        threads -= threading.active_count()
+        for listener in listeners:
+            listener.join(30)
+        are_alive = [listener.is_alive() for listener in listeners]
         gossip.close()
-        return [end > 0.45 for end in ends], threads
+        return [end > 0.45 for end in ends], are_alive
 
-    _, (has_waited, listeners) = run_on_ranks(2, script)
+    _, (has_waited, are_alive) = run_on_ranks(2, script)
     assert has_waited == [False] * 5 + [True] * 2  # the swap of round 0 is due in round 5
-    assert listeners == 1
+    assert are_alive == [False]  # one listener, which `join` ends
 
 
 @pytest.mark.slow
