@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import gc
 import os
 import shutil
@@ -10,22 +9,16 @@ import signal
 import sys
 import tempfile
 from collections.abc import Iterator
-from functools import cache, lru_cache
 from pathlib import Path
 
 import pytest
 import threadpoolctl
-import typer.main
-import typer.testing
 from hypothesis.internal.conjecture import providers
+
+IS_WORKER = "PYTEST_XDIST_WORKER" in os.environ
 
 # Imports and collection create millions of objects that stay, and each full garbage collection visits them all.
 gc.set_threshold(50_000)
-
-# A worker has reported all results when it exits. Freeing those objects one by one would take several seconds.
-IS_WORKER = "PYTEST_XDIST_WORKER" in os.environ and sys.orig_argv[1:3] == ["-u", "-c"]
-if IS_WORKER:
-    atexit.register(os._exit, 0)
 
 # Idle threads of OpenBLAS spin for 2^28 cycles after every start and fork. With this setting they sleep at once.
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
@@ -37,26 +30,9 @@ os.environ.setdefault("TORCH_FR_BUFFER_SIZE", "0")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# Building all options takes a third of a short command.
-typer.main.get_command = typer.testing._get_command = cache(typer.main.get_command)
-
-# Hypothesis would draw constants from all imported modules of the project. Parsing them takes seconds, and its examples
-# would depend on the tests that ran before.
+# Hypothesis would draw constants from all imported modules of the project, and has no setting against that. The
+# examples of a seed would then depend on the tests that ran before.
 providers.is_local_module_file = lambda _: False
-
-
-@lru_cache(maxsize=1)
-def _thread_pools(modules: int) -> list[threadpoolctl.LibController]:
-    """The loaded libraries with thread pools. Every run searches for them twice, but only imports add any."""
-    found = threadpoolctl.ThreadpoolController._from_controllers([])
-    _search(found)
-    return found.lib_controllers
-
-
-_search = threadpoolctl.ThreadpoolController._load_libraries
-threadpoolctl.ThreadpoolController._load_libraries = lambda self: self.lib_controllers.extend(
-    _thread_pools(len(sys.modules))
-)
 
 MEMORY = Path("/dev/shm")
 
@@ -67,13 +43,11 @@ if "TMPDIR" not in os.environ and MEMORY.is_dir() and shutil.disk_usage(MEMORY).
 
 
 pytest_plugins = [
-    "tests.collection",
     "tests.sampling",
     "tests.reuse_checks",
     "tests.skips",
     "tests.offline",
     "tests.gpu.card",
-    "tests.huge_pages",
 ]
 
 # The search for doctests would import the frameworks, which take seconds and make every fork larger.
@@ -105,9 +79,8 @@ def _ready_to_fork() -> Iterator[None]:
     """Sets one thread for BLAS, and does once what every forked process would repeat."""
     import torch._dynamo  # noqa: F401  # the first optimizer imports it
 
-    from gossipsim.cli import app
+    import gossipsim.cli  # noqa: F401
 
-    typer.main.get_command(app)
     threadpoolctl.threadpool_limits(1, user_api="blas")
     gc.freeze()
     yield
