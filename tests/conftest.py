@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import shutil
@@ -14,8 +15,6 @@ from pathlib import Path
 import pytest
 import threadpoolctl
 from hypothesis.internal.conjecture import providers
-
-IS_WORKER = "PYTEST_XDIST_WORKER" in os.environ
 
 # Imports and collection create millions of objects that stay, and each full garbage collection visits them all.
 gc.set_threshold(50_000)
@@ -83,13 +82,11 @@ def _ready_to_fork() -> Iterator[None]:
 
     threadpoolctl.threadpool_limits(1, user_api="blas")
     gc.freeze()
+    atexit.register(gc.unfreeze)  # extension modules report frozen objects as leaks
     yield
-    if IS_WORKER:
-        # pytest collects garbage after a worker's last report, and execnet interrupts a worker that takes more than
-        # five seconds to end. That would print a traceback, so the collector gets nothing to visit.
-        gc.freeze()
-    else:
-        gc.unfreeze()  # extension modules report frozen objects as leaks at exit
+    # pytest collects garbage after a worker's last report, and execnet interrupts a worker that takes more than five
+    # seconds to end. That would print a traceback, so the collector gets nothing to visit.
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True, scope="module")
