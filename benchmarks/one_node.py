@@ -66,7 +66,7 @@ def train_one_node(build: Callable[[], nn.Module], images: Tensor, labels: Tenso
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--epochs", type=int, default=8)
-    parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--repeats", type=int, default=5)
     options = parser.parse_args()
     torch.manual_seed(0)
     images = torch.randn(SAMPLES, 3, 32, 32)
