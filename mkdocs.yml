@@ -125,6 +125,7 @@ nav:
       - reference/commands.md
       - reference/warnings.md
       - reference/metrics.md
+      - reference/experiment_rules.md
       - reference/ranking.md
       - reference/result_rules.md
       - reference/reuse_rules.md

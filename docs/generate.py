@@ -671,7 +671,7 @@ def warning_names() -> str:
     sections = [
         "# Warnings",
         "Each warning ends with its name, in brackets. "
-        "[`ignore_warnings`](../experiments.md#silence-a-known-warning) takes these names.",
+        "[`ignore_warnings`](../debugging.md#silence-a-known-warning) takes these names.",
     ]
     for name, (meaning, remedy) in sorted(WARNINGS.items()):
         sections += [f"## {name}", f"{meaning} {remedy}"]

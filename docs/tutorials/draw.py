@@ -31,8 +31,11 @@ sys.path.insert(0, str(DOCS.parent))
 from tests.docs.blocks import blocks  # noqa: E402
 
 ASSETS = DOCS / "assets" / "tutorials"
-PAGES = [DOCS / "index.md", DOCS / "quickstart.md", DOCS / "concepts.md", *sorted((DOCS / "tutorials").glob("*.md"))]
-SHELL_PAGES = ("ddp_to_gossip.md", "frank_wolfe.md", "paper.md")
+FIRST_PAGES = [DOCS / "index.md", DOCS / "quickstart.md", DOCS / "concepts.md"]
+STUDY = [DOCS / "experiments.md", DOCS / "results.md"]
+SERIES = [STUDY, *([page] for page in [*FIRST_PAGES, *sorted((DOCS / "tutorials").glob("*.md"))])]
+"""The pages that share a working directory, in their order."""
+SHELL_PAGES = ("ddp_to_gossip.md", "frank_wolfe.md", "paper.md", "experiments.md", "results.md")
 """The pages whose shell blocks are run. Those of other pages install gossipsim, or repeat Python."""
 PROGRESS = re.compile(
     r"\w+: \d+ runs?(, \d+ already finished)? -> |\d+ nodes? on \d+ process|(all runs|run|stage|layout): "
@@ -105,7 +108,7 @@ def run_blocks(page: Path) -> None:
 
 
 def draw_page(page: Path) -> None:
-    with tempfile.TemporaryDirectory() as folder, chdir(folder), warnings.catch_warnings():
+    with warnings.catch_warnings():
         run_blocks(page)
         if page.name == "concepts.md":
             W = gs.network.MetropolisHastings()(GRAPH).toarray()
@@ -125,9 +128,11 @@ def draw_page(page: Path) -> None:
 def main(names: Sequence[str] = ()) -> None:
     """Draws the pages with these file names, or all of them."""
     plt.switch_backend("agg")
-    with plt.rc_context({"savefig.dpi": 130}):
-        for page in PAGES:
-            if not names or page.name in names:
+    for pages in SERIES:
+        if names and not any(page.name in names for page in pages):
+            continue
+        with tempfile.TemporaryDirectory() as folder, chdir(folder), plt.rc_context({"savefig.dpi": 130}):
+            for page in pages:
                 draw_page(page)
 
 

@@ -43,12 +43,12 @@ def write_titled(page: Path) -> None:
 
 
 WITH_PYTHON = [page for page in PAGES if any(block.language == "python" for block in blocks(page))]
+WITH_PYTHON.remove(ROOT / "docs" / "results.md")  # it continues another page; test_study.py runs both
 
 
 @pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("error:.*no effect")
-@pytest.mark.filterwarnings("ignore:not drawn over lmo_calls")  # results.md plots a sweep with projections, too
 @pytest.mark.parametrize("page", WITH_PYTHON, ids=name_page)
 @pytest.mark.usefixtures("clone")
 def test_python_blocks_run(page: Path) -> None:
