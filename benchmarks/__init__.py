@@ -3,4 +3,5 @@
 from pkgutil import extend_path
 
 # An editable install makes this package visible everywhere, where it would hide a user's own folder `benchmarks`.
-__path__ = extend_path(__path__, __name__)
+# With all such folders in the order of sys.path, the user's files come first.
+__path__ = extend_path([], __name__)

@@ -40,9 +40,10 @@ def test_script_works_from_any_folder(tmp_path):
     assert "--exp-id" in subprocess.check_output(command, cwd=tmp_path, env=environment | {"TERM": "dumb"}, text=True)
 
 
-def test_own_folder_of_benchmarks_stays_importable(tmp_path):
+@pytest.mark.parametrize("module", ["mine", "runner"])
+def test_own_folder_of_benchmarks_stays_importable(module, tmp_path):
     (tmp_path / "benchmarks").mkdir()
-    (tmp_path / "benchmarks/mine.py").write_text("print('mine')")
-    command = [sys.executable, "-S", "-c", "import benchmarks.mine"]
+    (tmp_path / f"benchmarks/{module}.py").write_text("print('mine')")
+    command = [sys.executable, "-S", "-c", f"import benchmarks.{module}"]
     environment = os.environ | {"PYTHONPATH": str(ROOT)}
     assert subprocess.check_output(command, cwd=tmp_path, env=environment, text=True) == "mine\n"
