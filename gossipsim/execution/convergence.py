@@ -158,6 +158,8 @@ def _has_lasting_disagreement(run: Run) -> bool:
 
 def _advise_on_disagreement(run: Run, rate: str) -> str:
     """The remedies that the run does not use yet. More steps are not among them."""
+    if run.verdict == "worse than its start":
+        return f"use a smaller {rate}"
     remedies = []
     if not _claims_exactness(run):
         remedies.append("GradientTracking")
@@ -167,7 +169,19 @@ def _advise_on_disagreement(run: Run, rate: str) -> str:
         remedies.append("a larger batch_size")
     if not remedies:
         return f"try a smaller {rate}"
-    return f"use {' or '.join(remedies)}"
+    advice = f"use {' or '.join(remedies)}"
+    if rate == "lr" and _is_mean_far_behind(run):
+        advice += "; the mean is still far from the optimum, and needs a larger lr"
+    return advice
+
+
+def _is_mean_far_behind(run: Run) -> bool:
+    """Whether the error of the mean still falls, and is too large for the disagreement to be its cause."""
+    measure = get_measure(run.last)
+    if run.verdict != "still improving" or measure is None:
+        return False
+    # The two have different units, so only an order of magnitude counts.
+    return bool(run.last[measure] > 10 * math.sqrt(run.last["consensus"]))
 
 
 def _claims_exactness(run: Run) -> bool:

@@ -64,7 +64,7 @@ def test_disagreement_is_named_if_it_is_level_above_the_tolerance(spreads, tol, 
     [
         ({}, "use GradientTracking or a decaying lr"),
         ({"verdict": "still improving"}, "use GradientTracking or a decaying lr"),
-        ({"verdict": "worse than its start"}, "use GradientTracking or a decaying lr"),
+        ({"verdict": "worse than its start"}, "use a smaller lr"),
         ({"optimizer": SCHEDULED}, "use GradientTracking"),
         ({"optimizer": FRANK_WOLFE}, "use GradientTracking"),
         ({"optimizer": FRANK_WOLFE | {"params": {"step_size": 0.1}}, "strategy": "DeFW"}, "use a decaying step_size"),
@@ -75,6 +75,11 @@ def test_disagreement_is_named_if_it_is_level_above_the_tolerance(spreads, tol, 
 )
 def test_disagreement_gets_only_advice_that_is_not_followed_yet(settings, remedy) -> None:
     assert read_warning(make_judged_run(LEVEL, tol=1e-6, **settings)).endswith(f"has leveled off: {remedy})")
+
+
+def test_mean_that_is_far_behind_also_gets_its_remedy() -> None:
+    warning = read_warning(make_judged_run(LEVEL / 100, "still improving", tol=1e-6))
+    assert warning.endswith("or a decaying lr; the mean is still far from the optimum, and needs a larger lr)")
 
 
 def test_run_without_its_parameters_gets_the_general_advice(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
