@@ -86,6 +86,6 @@ def warn_about_binding() -> list[str]:
         return []
     text = (
         f"{ranks} ranks share {cores} core{'s' * (cores > 1)}; with {variable}, OpenMP binds all ranks of torchrun to "
-        "its first place. Start torchrun with OMP_PROC_BIND=false"
+        "its first place. If the job has more cores, start torchrun with OMP_PROC_BIND=false"
     )
     return [WarningText("slow-execution", text)]
