@@ -31,6 +31,7 @@ from gossipsim.tasks.signatures import find_objective, find_transformer
 from gossipsim.tasks.text_samples import TextReading
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.torch_private import may_be_modified
+from gossipsim.utils.trials import TRIAL_ERRORS
 from gossipsim.world.forked_checks import ask
 
 _NO_ACCURACY = WarningText(
@@ -141,7 +142,17 @@ def _choose_input(task: DatasetTask, model: nn.Module, batch: Any) -> DatasetTas
     candidates = list_better_inputs(model, usual, entries)
     if not candidates:
         return task
+    if task.training_step is not None and ask(partial(_steps_without, candidates[0], task, model, batch)):
+        return task  # the metrics must get the input that the step trains on
     return task.with_changes(_names=(candidates[0], task._names[1]), input_choice=InputChoice(candidates[0], usual))
+
+
+def _steps_without(entry: str, task: DatasetTask, model: nn.Module, batch: Mapping[str, Any]) -> bool:
+    try:
+        _try_step(task, model, {name: value for name, value in batch.items() if name != entry})
+    except TRIAL_ERRORS:
+        return False
+    return True
 
 
 def _try_step(task: DatasetTask, model: nn.Module, batch: Any) -> None:

@@ -97,3 +97,14 @@ def test_raw_images_may_differ_in_size():
 def test_model_is_built_for_the_shape_of_its_input():
     run = train(gs.models.MLP, to_samples(image=RAW[:, :3], pixel_values=X), engine="loop")
     assert next(run.model().parameters()).shape[1] == 5
+
+
+@pytest.mark.parametrize(("read", "other"), [("image", "pixel_values"), ("pixel_values", "image")])
+def test_metrics_get_the_entry_that_the_step_trains_on(read, other):
+    samples = to_samples(**{read: X, other: RAW})
+
+    def step(model, batch):
+        return nn.functional.cross_entropy(model(batch[read]), batch["label"])
+
+    run = train(Plain, samples, test=samples, training_step=step, metrics={"entropy": nn.functional.cross_entropy})
+    assert run.last["test_entropy"] == pytest.approx(run.last["test_loss"])
