@@ -41,6 +41,7 @@ def adjacency(matrix: Any) -> Graph:
     empty: Graph = nx.DiGraph() if (A - A.T).nnz else nx.Graph()
     graph: Graph = nx.from_scipy_sparse_array(A, create_using=empty)
     nx.set_node_attributes(graph, dict(enumerate(labels)), "label")
+    nx.set_node_attributes(graph, dict(enumerate(_list_integer_labels(matrix))), "name")
     return graph
 
 
@@ -51,6 +52,16 @@ def _list_labels(matrix: Any) -> list[str]:
     labels = list(matrix.index)
     are_names = matrix.index.is_unique and all(isinstance(label, str) for label in labels)
     return labels if are_names and set(labels) == set(matrix.columns) else []
+
+
+def _list_integer_labels(matrix: Any) -> list[str]:
+    """The integers on both axes of a data frame. pandas counts from 0 by default, so these numbers name nothing."""
+    labels = MatrixLabels.of(matrix)
+    if labels.rows != labels.columns or not all(map(str.isdecimal, labels.rows)):
+        return []
+    numbers = set(map(int, labels.rows))
+    are_names = len(numbers) == len(labels.rows) and numbers != set(range(len(numbers)))
+    return list(labels.rows) if are_names else []
 
 
 class Periodic:
