@@ -52,7 +52,7 @@ def convert_topology(value: Any) -> Any:
     if _is_file(value):
         path = os.fspath(value)
         return {"class": _FILE, "params": {"path": path, "directed": "auto"}, "name": os.path.basename(path)}
-    if _is_matrix(value):
+    if is_matrix(value):
         return {"class": _ADJACENCY, "params": {"matrix": constant_to_spec(value)}, "name": "matrix"}
     if isinstance(value, list | tuple):
         return {"class": _PERIODIC, "params": {"graphs": list(map(_convert_member, value))}, "name": "periodic"}
@@ -78,7 +78,7 @@ def convert_weights(value: Any) -> Any:
     if _is_file(value):
         path = os.fspath(value)
         return {"class": _WEIGHTS_FILE, "params": {"path": path}, "name": os.path.basename(path)}
-    if not _is_matrix(value):
+    if not is_matrix(value):
         return value
     weights = lambda graph: value  # noqa: E731  its name and its code are part of the keys of stored runs
     _constant_weights.add(weights)
@@ -169,7 +169,8 @@ def _find_matrix(weights: Any) -> Any:
     return function(None) if any(function is known for known in _constant_weights) else None
 
 
-def _is_matrix(value: Any) -> bool:
+def is_matrix(value: Any) -> bool:
+    """Whether a topology or a mixing is given as an array, a data frame or nested lists."""
     match value:
         case [[Real(), *_], *_]:
             return True

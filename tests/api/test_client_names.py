@@ -1,6 +1,7 @@
 """Each client trains on its own samples, at the node of its name."""
 
 import json
+import re
 
 import networkx as nx
 import numpy as np
@@ -10,6 +11,7 @@ import torch
 from torch import nn
 
 import gossipsim as gs
+from gossipsim.api.clients import warn_about_sorted_clients
 from gossipsim.data.owner_files import read_indices
 from gossipsim.network.matrix_labels import MatrixLabels
 from gossipsim.network.site_labels import match_names
@@ -113,7 +115,7 @@ def test_integer_labels_are_names_only_if_the_clients_have_them():
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("form", ["frame", "file", "graph"])
+@pytest.mark.parametrize("form", ["frame", "file", "graph", "adjacency"])
 @pytest.mark.parametrize(("names", "labels"), [(TOWNS, RESPELLED), ([1, 2, 3, 4], [1, 2, 3, 4])], ids=["words", "1-4"])
 def test_network_follows_the_clients(names, labels, form):
     frame = pd.DataFrame(W, labels, labels).iloc[ORDER, ORDER]
@@ -124,6 +126,7 @@ def test_network_follows_the_clients(names, labels, form):
         "frame": {"mixing": frame},
         "file": {"mixing": "W.csv"},
         "graph": {"topology": graph, "mixing": "MetropolisHastings"},
+        "adjacency": {"topology": nx.to_pandas_adjacency(graph), "mixing": "MetropolisHastings"},
     }
     assert_gossips(train(partition=dict(zip(names, SHARDS, strict=True)), **networks[form]))
 
@@ -148,6 +151,37 @@ def test_list_of_test_sets_stays_with_its_sorted_clients():
     )
     assert_gossips(by_position)
     assert by_position.last["own_test_loss_mean"] == by_name.last["own_test_loss_mean"]
+
+
+UNSORTED = gs.per_node({1: "b", 0: "a"})
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        ({"train": gs.per_node(["b", "a"]), "test": UNSORTED}, ["train"]),
+        ({"train": gs.per_node(str), "initial": UNSORTED}, ["train"]),
+        ({"train": (X, Y), "val": UNSORTED, "partition": SHARDS[:2]}, ["partition"]),
+        ({"train": UNSORTED, "test": gs.per_node(str)}, ["test"]),
+        ({"data": UNSORTED, "topology": gs.sweep("ring", own=np.ones((2, 2)))}, ["topology"]),
+        ({"train": UNSORTED, "mixing": [[0.5, 0.5], [0.5, 0.5]]}, ["mixing"]),
+        ({"train": UNSORTED, "test": gs.per_node(["b", "a"]), "topology": nx.path_graph(2)}, []),
+        ({"train": gs.per_node({0: "a", 1: "b"}), "test": UNSORTED, "mixing": np.eye(2)}, []),
+        ({"train": gs.per_node({0: "a", 1: "b"}), "test": gs.per_node(str), "mixing": np.eye(2)}, []),
+    ],
+)
+def test_positions_beside_sorted_clients_get_a_warning(arguments, named):
+    warnings = warn_about_sorted_clients({"partition": None} | arguments)
+    assert [re.findall(r"and (\w+) is paired", text)[0] for text in warnings] == named
+
+
+@pytest.mark.slow
+def test_both_calls_warn_about_a_matrix_beside_sorted_clients():
+    clients = gs.per_node({node: (X[SHARDS[node]], Y[SHARDS[node]]) for node in ORDER})
+    with pytest.warns(gs.ExperimentWarning, match="clients of train are sorted"):
+        train(clients, mixing=W)
+    with pytest.warns(gs.ExperimentWarning, match="clients of data are sorted"):
+        gs.minimize(lambda x, data: (data[0] @ x).square().mean(), torch.ones(3), data=clients, mixing=W, steps=1)
 
 
 def test_list_of_functions_stays_with_its_sorted_data():
