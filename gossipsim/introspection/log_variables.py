@@ -24,6 +24,8 @@ from gossipsim.utils.user_code import is_user_file, is_user_object
 ENTRY_METHODS = ("__call__", "__getitem__", "forward", "backward", "step")
 """The methods that training calls although the user's source does not name them."""
 
+_LAYOUT_ATTRIBUTES = ("device", "dtype", "shape")  # they do not depend on the values of a tensor
+
 
 class Variable(NamedTuple):
     """A variable as the source spells it: `name`, or `.name` for an attribute, with the key of `stats["loss"]`."""
@@ -92,6 +94,8 @@ class _Accesses:
         if isinstance(node, ast.stmt):
             destinations = self._note_writes(node)
         children = list(ast.iter_child_nodes(node))
+        if isinstance(node, ast.Attribute) and node.attr in _LAYOUT_ATTRIBUTES and isinstance(node.value, ast.Name):
+            return
         if isinstance(node, ast.Name | ast.Attribute | ast.Subscript):
             variable = self._spell(node)
             if isinstance(node.ctx, ast.Load):
@@ -116,6 +120,8 @@ class _Accesses:
                 variables = self._spell_targets([target])
                 self.appended |= variables
             case ast.Expr(value=ast.Call(func=ast.Attribute(attr=method, value=target))) if method.endswith("_"):
+                variables = self._spell_targets([target])
+            case ast.Expr(value=ast.Call(keywords=[*_, ast.keyword(arg="out", value=target)])):
                 variables = self._spell_targets([target])
             case _:
                 return {UNTRACKED}

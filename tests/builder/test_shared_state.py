@@ -40,6 +40,8 @@ def step(x):
 """
 
 LOGS = [
+    "torch.maximum(kept, x, out=kept)",
+    "moved = x.to(kept.device); kept.add_(moved)",
     "kept = 0.9 * kept + 0.1 * x",
     "kept = blend(kept, x)",
     "kept += x",
