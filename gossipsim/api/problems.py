@@ -23,6 +23,7 @@ from torch import Tensor
 from gossipsim.config import ConfigError
 from gossipsim.data.forms import PerNode
 from gossipsim.introspection.references import find_reachable
+from gossipsim.introspection.values import CACHED_FUNCTION
 from gossipsim.objects.devices import FollowsDevice, find_misplaced
 from gossipsim.optim.constraints import ConstraintSet, OracleSet
 from gossipsim.optim.constraints.custom import (
@@ -136,30 +137,27 @@ class FunctionProblem:
 
     def add_functions(self) -> None:
         """Adds the objectives, the oracles and the metrics, each in the form that passes its trial."""
-        before = self._find_data_arrays()
+        before = self._find_loaded_data()
         self._try_functions()
         if ask(lambda: is_in_trial_fork() and self._loads_data_once(before)):
             # Otherwise only training would load them, and the next call would find that the functions have changed.
             run_with_answers(None, self._try_functions)
 
     def _loads_data_once(self, before: Mapping[int, Any]) -> bool:
-        """Whether the first call of the functions has left arrays in their variables, and a second call leaves none."""
-        loaded = self._find_data_arrays()
-        new = [array for address, array in loaded.items() if address not in before]
+        """Whether the first call of the functions has left data in their variables, and a second call leaves none."""
+        loaded = self._find_loaded_data()
+        new = [data for address, data in loaded.items() if address not in before]
+        arrays = [data for data in new if isinstance(data, Tensor | np.ndarray)]
         # A copy of x belongs to a log of the best point.
-        if not new or any(array.shape == self.x0.shape and array.tolist() == self.x0.tolist() for array in new):
+        if not new or any(array.shape == self.x0.shape and array.tolist() == self.x0.tolist() for array in arrays):
             return False
         self._try_functions()
-        return self._find_data_arrays().keys() == loaded.keys()
+        return self._find_loaded_data().keys() == loaded.keys()
 
-    def _find_data_arrays(self) -> dict[int, Any]:
-        """The arrays that the functions can reach, by address. A single number is more likely kept for a log."""
+    def _find_loaded_data(self) -> dict[int, Any]:
+        """The arrays, dicts and filled caches that the functions can reach, by address."""
         code = [self._given[name] for name in ("functions", "grad", "constraint", "regularizer", "metrics")]
-        arrays = {}
-        for address, value in find_reachable(code).items():
-            if isinstance(value, Tensor | np.ndarray) and math.prod(value.shape) > 1:
-                arrays[address] = value
-        return arrays
+        return {address: value for address, value in find_reachable(code).items() if _may_be_data(value)}
 
     def _try_functions(self) -> None:
         given = self._given
@@ -384,6 +382,14 @@ def _find_passing(name: str, trial: Callable[..., object], candidates: list[Any]
     reason = ("" if isinstance(cause, ValueError) else f"{type(cause).__name__}: ") + format_error_line(cause)
     is_numpy = len(candidates) == 1 and ("numpy" in reason or "ndarray" in reason)
     raise ConfigError([f"{name}: {reason}" + "; a function written in numpy needs grad" * is_numpy]) from cause
+
+
+def _may_be_data(value: Any) -> bool:
+    if isinstance(value, Tensor | np.ndarray):
+        return math.prod(value.shape) > 1  # a single number is more likely kept for a log
+    if isinstance(value, CACHED_FUNCTION):
+        return bool(value.cache_info().currsize)
+    return isinstance(value, dict)
 
 
 def _count_nodes(nodes: int | None, arguments: Iterable[Any]) -> int:

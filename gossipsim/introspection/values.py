@@ -55,7 +55,7 @@ _OUTPUT_MODULES = (
 _STATELESS_TYPES = ("lock", "RLock", "writer", "_Environ", "_abc_data", "_lru_list_elem")
 """Types of Python that hold no setting. Environment variables are recorded when they are read."""
 
-_CACHED_FUNCTION = type(functools.cache(id))
+CACHED_FUNCTION = type(functools.cache(id))
 
 
 class Value(NamedTuple):
@@ -145,13 +145,13 @@ class NamedValues(ObjectHasher):
         # Each run seeds the global generator of numpy, which the distributions of scipy refer to.
         if _is_output(value) or value is getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None):
             return []
-        if self._is_searching and isinstance(value, type | FunctionType | ModuleType | _CACHED_FUNCTION):
+        if self._is_searching and isinstance(value, type | FunctionType | ModuleType | CACHED_FUNCTION):
             self._definitions.append(value)
         if isinstance(value, ModuleType):
             if is_user_object(value):
                 self._queue_scope(vars(value))
             return [value.__name__.encode()]
-        if isinstance(value, _CACHED_FUNCTION) and _is_setting(value.__wrapped__):
+        if isinstance(value, CACHED_FUNCTION) and _is_setting(value.__wrapped__):
             self._queue(f"the cache of {value.__wrapped__.__qualname__}", value)
         if (parts := _list_parts(value)) is not None:
             return [self.digest(parts, path)]
@@ -303,7 +303,7 @@ def _is_output(value: object) -> bool:
 
 def _list_parts(value: Any) -> list[Any] | None:
     """What defines a value whose pickled state would not, such as a decorated function; None for other values."""
-    if isinstance(value, _CACHED_FUNCTION):  # only the garbage collector has access to its results
+    if isinstance(value, CACHED_FUNCTION):  # only the garbage collector has access to its results
         if not _is_setting(value.__wrapped__):
             return [value.__wrapped__]
         return [part for part in gc.get_referents(value) if part is not vars(value) and not isinstance(part, type)]
