@@ -107,6 +107,9 @@ Fingerprint = dict[str, Any]
 Without code of the user it has only the digest of a chat template. It may also list "corrections" of the run."""
 
 STRUCTURE, FROZEN = "module structure", "frozen weights"
+_UNIDENTIFIED = "an object cannot be identified"
+"""Such a run has its own warning. Its trial steps are not repeated if they need another program."""
+
 TEMPLATE = "chat template"
 
 TRIAL_STEPS = 2
@@ -195,8 +198,13 @@ def try_runs(
         may_repeat=all(map(may_be_reused, runs)),
         is_failure=lambda fingerprint: "error" in fingerprint,
     )
-    crashed = {"error": "the trial steps crashed or did not end"}
-    return {run: outcome or crashed for run, outcome in zip(runs, outcomes, strict=True)}
+    return {run: outcome or {"error": _explain_no_outcome(run)} for run, outcome in zip(runs, outcomes, strict=True)}
+
+
+def _explain_no_outcome(run: RunSpec) -> str:
+    if all(path.is_identified for path in find_object_paths(run.deciding)):
+        return "the trial steps crashed or did not end"
+    return _UNIDENTIFIED
 
 
 def _describe_template(run: RunSpec) -> Fingerprint:
@@ -212,7 +220,8 @@ def _describe_template(run: RunSpec) -> Fingerprint:
 
 def warn_about_failed_trials(fingerprints: Collection[Fingerprint]) -> list[str]:
     """A warning about the first trial steps that have failed."""
-    errors = [join_frames(failed["error"], failed.get("frames", "")) for failed in fingerprints if "error" in failed]
+    failures = [failed for failed in fingerprints if failed.get("error") not in (None, _UNIDENTIFIED)]
+    errors = [join_frames(failed["error"], failed.get("frames", "")) for failed in failures]
     return [
         WarningText("unidentified-code", f"a run cannot be reused or resumed, because its trial steps failed: {error}")
         for error in errors[:1]
