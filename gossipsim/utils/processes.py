@@ -10,6 +10,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+_FUTEX_PRIVATE_FLAG = 128
+
 _PROC = Path("/proc")
 
 BOOT_ID_FILE = _PROC / "sys/kernel/random/boot_id"
@@ -76,6 +78,18 @@ def read_cpu_ticks(pid: int) -> int | None:
     if not fields:
         return None
     return sum(map(int, fields[11:15]))
+
+
+def count_child_faults(pid: int) -> int:
+    """The page faults of a process's finished children. The count rises with each program that it has waited for."""
+    fields = _read_stat_fields(pid)
+    return int(fields[8]) if fields else 0
+
+
+def waits_for_other_process(pid: int) -> bool:
+    """Whether a process that waits for a lock shares that lock with others; False if the system does not show that."""
+    call = _read_text(_PROC / str(pid) / "syscall").split()  # its number, the futex's address, and the operation
+    return len(call) > 3 and not int(call[2], 16) & _FUTEX_PRIVATE_FLAG
 
 
 def read_wait_channels(pid: int) -> list[str] | None:

@@ -19,7 +19,13 @@ from functools import partial
 from multiprocessing.connection import Connection, Pipe, wait
 from typing import Any, NoReturn, TypeVar
 
-from gossipsim.utils.processes import read_cpu_ticks, read_process_state, read_wait_channels
+from gossipsim.utils.processes import (
+    count_child_faults,
+    read_cpu_ticks,
+    read_process_state,
+    read_wait_channels,
+    waits_for_other_process,
+)
 from gossipsim.utils.trials import trial_mode
 from gossipsim.world.forks import create_process, fork
 from gossipsim.world.gpus import can_fork, guard_fork
@@ -248,6 +254,7 @@ def _wait_for_result(receiver: Connection, child: int, seal: Seal, max_stalled: 
     max_locked = LATER_LOCKED_SECONDS if _state.deadlock_seconds else FIRST_LOCKED_SECONDS
     waited = stalled = locked = asleep = 0.0
     last_ticks = None
+    last_faults = 0
     while True:
         started = time.monotonic()
         ready = wait([receiver, *seal.sinks], POLL_SECONDS)
@@ -269,10 +276,14 @@ def _wait_for_result(receiver: Connection, child: int, seal: Seal, max_stalled: 
         locked = locked + seconds if stalled and _waits_for_locks(child) else 0.0
         if read_process_state(child) == "S":
             asleep += seconds
+        if (faults := count_child_faults(child)) != last_faults:  # a slow simulator has answered
+            last_faults = faults
+            asleep = 0.0
 
         if locked >= max_locked:
             _state.deadlock_seconds += waited
-            return _End.HUNG
+            # The seal has made the semaphores of `multiprocessing` private, so the other process got no request.
+            return _End.FAILED if is_sealed and waits_for_other_process(child) else _End.HUNG
         # A running program never sees a request in a stand-in. The trial then waits or polls for its reply.
         if is_sealed and asleep >= max_stalled and (seal.has_written_file() or stalled < asleep / 2):
             _state.stalled_seconds += asleep

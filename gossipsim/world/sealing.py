@@ -1,7 +1,7 @@
 """Keeps the effects of a forked trial away from the user's files, pipes, sockets and shared memory.
 
 This prevents accidents, and is not a sandbox. It does not cover new connections, other programs, or the files that
-`os.open` and compiled libraries open.
+`os.open` and compiled libraries open. A trial that would miss its own files gives up, and has no outcome.
 """
 
 from __future__ import annotations
@@ -16,19 +16,22 @@ import queue
 import shutil
 import socket
 import stat
+import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import numpy as np
 
 from gossipsim.utils.cache_folder import get_cache_folder
 from gossipsim.utils.torch_private import redirect_saved_archives
+from gossipsim.utils.user_code import is_user_file
 
 MAX_COPIED_BYTES = 1 << 24
 """Size up to which a trial gets its own copy of a file or of shared memory. Larger ones are mostly data sets."""
@@ -39,6 +42,7 @@ MAX_COPIED_TOTAL = 1 << 28
 _MAP_FIXED = 0x10  # on Linux; the module mmap lacks it
 
 _PROGRAM_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.spawn", "os.exec"})
+_LOCAL_HOSTS = ("127.", "localhost", "::1")
 
 
 class Seal:
@@ -53,6 +57,9 @@ class Seal:
 
     def __init__(self) -> None:
         self._folder = os.path.realpath(tempfile.mkdtemp(prefix="gossipsim-trial-"))
+        self._leftovers = f"{self._folder}/leftovers"  # links to the temporary files and locks that the trial has
+        os.mkdir(self._leftovers)
+        self._open_files: dict[str, str] = {}  # the stand-ins of inherited descriptors, by the paths of their files
         self._stream, stream_sink = socket.socketpair()
         # This type ignores the address of `sendto`, which a stream refuses.
         self._datagrams, datagram_sink = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -74,11 +81,20 @@ class Seal:
 
     def has_written_file(self) -> bool:
         """Whether the child has written to a stand-in, which other programs do not see."""
-        return any(entry.stat().st_mtime > 0 for entry in list(os.scandir(self._folder)))
+        entries = [entry for entry in os.scandir(self._folder) if entry.path != self._leftovers]
+        return any(entry.stat().st_mtime > 0 for entry in entries)
 
     def close(self) -> None:
+        """Removes the stand-ins, and the temporary files and locks of a trial that has been cut short."""
         for end in (self._stream, self._datagrams, *self.sinks):
             end.close()
+        for link in Path(self._leftovers).glob("*"):
+            with suppress(OSError):
+                path = link.readlink()
+                if path.is_dir():
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def apply(self, keep: int) -> None:
@@ -86,18 +102,31 @@ class Seal:
         self._replace_descriptors(keep)
         _copy_shared_memory()
         _lift_queue_limits()
-        files = _StandInFiles(self._folder)
+        files = _StandInFiles(self._folder, self._leftovers)
         files.install()
 
         def observe(event: str, arguments: tuple[Any, ...]) -> None:
             if event in ("tempfile.mkstemp", "tempfile.mkdtemp"):
-                files.exempt(arguments[0])
+                files.lend(arguments[0])
             elif event == "open" and _creates_lock_file(*arguments):
-                files.exempt(arguments[0])  # or the trial could not remove it, and would wait for its own lock
-            elif event in _PROGRAM_EVENTS and self.has_written_file():
-                os._exit(0)  # the program would read the real file, so the trial has no outcome
+                files.lend(arguments[0])  # or the trial could not remove it, and would wait for its own lock
+            elif event == "sqlite3.connect" and _is_path(arguments[0]) and not os.path.lexists(arguments[0]):
+                files.exempt(arguments[0])  # SQLite creates a real file, which the trial may have to remove
+            elif self._breaks_trial(event, arguments):
+                os._exit(0)
 
         sys.addaudithook(observe)
+
+    def _breaks_trial(self, event: str, arguments: tuple[Any, ...]) -> bool:
+        """Whether an operation would miss what the trial has written, or start a program that outlives the trial."""
+        if event == "subprocess.Popen" and _is_started_by_user():
+            return True
+        if event in _PROGRAM_EVENTS or (event == "socket.connect" and _is_local_request(*arguments)):
+            return self.has_written_file()
+        if event == "open" and self._open_files and _is_path(arguments[0]) and arguments[1] == "r":
+            stand_in = self._open_files.get(os.path.realpath(os.fsdecode(arguments[0])))
+            return stand_in is not None and os.stat(stand_in).st_mtime > 0
+        return False
 
     def _replace_descriptors(self, keep: int) -> None:
         own = {keep, *(end.fileno() for end in (self._stream, self._datagrams, *self.sinks))}
@@ -129,11 +158,27 @@ class Seal:
         stand_in = os.open(path, flags | os.O_CREAT)
         os.lseek(stand_in, os.lseek(descriptor, 0, os.SEEK_CUR) if access == os.O_RDWR else 0, os.SEEK_SET)
         os.utime(path, (0, 0))  # not written yet
+        self._open_files[os.path.realpath(f"/dev/fd/{descriptor}")] = path
         return stand_in
 
 
 def _creates_lock_file(path: object, mode: str | None, flags: int) -> bool:
     return mode is None and bool(flags & os.O_EXCL) and isinstance(path, str | bytes) and not os.path.lexists(path)
+
+
+def _is_started_by_user() -> bool:
+    """Whether the user's code calls `Popen` itself, as for a server. `subprocess.run` waits for its program."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code is not subprocess.Popen.__init__.__code__:
+        frame = frame.f_back
+    return frame is not None and frame.f_back is not None and is_user_file(frame.f_back.f_code.co_filename)
+
+
+def _is_local_request(connection: socket.socket, address: Any) -> bool:
+    """Whether a connection leads to a program that can see this machine's files, and answer."""
+    if connection.type != socket.SOCK_STREAM:
+        return False
+    return connection.family == socket.AF_UNIX or str(address[0]).startswith(_LOCAL_HOSTS)
 
 
 def _is_datagram_socket(descriptor: int) -> bool:
@@ -175,14 +220,35 @@ def _lift_queue_limits() -> None:
     queue.Queue.put = put_without_limit  # type: ignore[method-assign]
 
 
+class _Listing(Iterator[os.DirEntry[Any]]):
+    """Entries of a folder, with the methods of the result of `os.scandir`."""
+
+    def __init__(self, entries: Iterable[os.DirEntry[Any]]) -> None:
+        self._entries = iter(entries)
+
+    def __next__(self) -> os.DirEntry[Any]:
+        return next(self._entries)
+
+    def __enter__(self) -> _Listing:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._entries = iter(())
+
+
 class _StandInFiles:
     """Gives each path that the trial writes, creates or removes a stand-in, which it then sees instead.
 
     Caches stay real, since a compiler must find its files. So do the temporary files that the trial creates.
     """
 
-    def __init__(self, folder: str) -> None:
+    def __init__(self, folder: str, leftovers: str) -> None:
         self._root = f"{folder}/files"
+        self._leftovers = leftovers
+        self._lent: dict[str, str] = {}  # the link in `leftovers` of each path that the trial has to remove
         self._exempt: tuple[str, ...] = (f"{folder}/",)
         self._claimed: set[str] = set()  # these paths, and all below them, are looked up under the root
         self._thread = threading.local()
@@ -194,6 +260,15 @@ class _StandInFiles:
     def exempt(self, path: str | os.PathLike[str]) -> None:
         self._exempt += (f"{self._resolve(path)}/",)
 
+    def lend(self, path: str | os.PathLike[str]) -> None:
+        """Lets the trial create a real file or folder. If the trial does not remove it, the parent does."""
+        real = self._resolve(path)
+        if not self._is_claimed(real) and (real in self._lent or not self._stays_real(real)):
+            self.exempt(real)
+            link = self._lent.setdefault(real, f"{self._leftovers}/{len(self._lent)}")
+            with suppress(FileExistsError):
+                os.symlink(real, link)
+
     def install(self) -> None:
         builtins.open = io.open = partial(self._open, io.open)
         with suppress(AttributeError):  # `np.savetxt` keeps a reference of its own
@@ -203,7 +278,11 @@ class _StandInFiles:
             self._rename: ("rename", "replace"),
             self._remove: ("remove", "unlink", "rmdir"),
             self._make_folder: ("mkdir",),
-            self._inspect: ("stat", "lstat", "listdir", "scandir", "open", "chmod", "utime", "listxattr"),
+            self._make_symlink: ("symlink",),
+            self._make_hard_link: ("link",),
+            self._list_names: ("listdir",),
+            self._list_entries: ("scandir",),
+            self._inspect: ("stat", "lstat", "readlink", "open", "chmod", "utime", "listxattr"),
         }
         for wrapper, names in wrappers.items():
             for name in filter(partial(hasattr, os), names):
@@ -272,6 +351,40 @@ class _StandInFiles:
     def _inspect(self, original: Callable[..., Any], path: Any = None, *args: Any, **kwargs: Any) -> Any:
         return original(self._locate(path, kwargs.get("dir_fd")), *args, **kwargs)
 
+    def _list_names(self, original: Callable[..., list[Any]], path: Any = ".") -> list[Any]:
+        return self._merge_listings(original, path, get_name=lambda name: name)
+
+    def _list_entries(self, original: Callable[..., Any], path: Any = ".") -> _Listing:
+        return _Listing(self._merge_listings(original, path, get_name=lambda entry: entry.name))
+
+    def _merge_listings(self, list_folder: Callable[..., Any], path: Any, get_name: Callable[[Any], Any]) -> list[Any]:
+        """The real contents of a folder, with the trial's changes."""
+        contents = list(list_folder(self._locate(path)))
+        if not self._claimed or not _is_path(path) or isinstance(path, bytes):
+            return contents
+        real = os.path.dirname(self._resolve(os.path.join(path, "entry")))
+        names = {os.path.basename(claimed) for claimed in self._claimed if os.path.dirname(claimed) == real}
+        if not names or self._is_claimed(real):
+            return contents
+        stand_ins = [entry for entry in list_folder(self._root + real) if get_name(entry) in names]
+        return [entry for entry in contents if get_name(entry) not in names] + stand_ins
+
+    def _make_symlink(self, original: Callable[..., None], src: Any, dst: Any, *_: Any, **options: Any) -> None:
+        link = self._resolve(dst, options.get("dir_fd"))
+        if self._stays_real(link) or os.path.lexists(link):
+            original(src, self._locate(link))
+        else:  # it leads only to stand-ins, so no write goes through it to a real file
+            target = self._resolve(os.path.join(os.path.dirname(link), os.fsdecode(src)))
+            original(self._root + target, self._claim(link))
+
+    def _make_hard_link(self, original: Callable[..., None], src: Any, dst: Any, **options: Any) -> None:
+        link = self._resolve(dst, options.get("dst_dir_fd"))
+        source = self._resolve(src, options.get("src_dir_fd"))
+        if self._stays_real(link) or os.path.lexists(link):
+            original(self._locate(source), self._locate(link))
+        else:
+            shutil.copyfile(source, link)
+
     def _make_folder(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
         real = self._resolve(path, kwargs.get("dir_fd"))
         is_new = not os.path.lexists(real) and os.path.isdir(os.path.dirname(real))
@@ -283,12 +396,17 @@ class _StandInFiles:
             original(self._locate(real))
         else:
             self._claim(real)
+        if real in self._lent:  # another process may take the same lock
+            with suppress(FileNotFoundError):
+                os.unlink(self._lent[real])
 
     def _rename(self, original: Callable[..., None], src: Any, dst: Any, **folders: int | None) -> None:
         source = self._resolve(src, folders.get("src_dir_fd"))
         target = self._resolve(dst, folders.get("dst_dir_fd"))
         if self._stays_real(source) and self._stays_real(target):
             original(source, target)
+        elif self._is_claimed(source) and os.path.islink(source):
+            original(self._locate(source), self._claim(target))
         elif source != target and os.path.isdir(source):  # shutil goes through the functions above
             shutil.copytree(source, target, dirs_exist_ok=True)
             shutil.rmtree(source)

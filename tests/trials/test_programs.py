@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import subprocess
 import sys
@@ -159,16 +160,27 @@ def test_work_of_the_first_call_is_done_at_most_three_times(kind):
 
 
 @pytest.mark.slow
-def test_objective_that_loads_its_data_lazily_is_reused():
+@pytest.mark.parametrize("load", [lambda: torch.ones(2), lambda: {"row": [1.0, 1.0]}], ids=["array", "dict"])
+def test_objective_that_loads_its_data_lazily_is_reused(load):
     cache = {}
 
     def objective(x):
         if not cache:
-            cache["A"] = torch.ones(2)
-        return (cache["A"] @ x - 1).square().sum()
+            cache["A"] = load()
+        row = cache["A"]["row"] if isinstance(cache["A"], dict) else cache["A"]
+        return (torch.as_tensor(row) @ x - 1).square().sum()
 
     first, second = (gs.minimize(objective, torch.zeros(2), steps=3) for _ in range(2))
     assert second.directory == first.directory
+
+
+@pytest.mark.slow
+def test_cached_loader_is_called_before_the_objective_is_identified(monkeypatch):
+    """The runs of 0.6.0 have the digest of the filled cache."""
+    monkeypatch.setattr(sys, "loads_of_test", [], raising=False)
+    load = functools.cache(lambda: sys.loads_of_test.append(gs.is_trial()) or torch.ones(2))
+    gs.minimize(lambda x: (load() @ x - 1).square().sum(), torch.zeros(2), steps=3)
+    assert sys.loads_of_test == [True]
 
 
 @pytest.mark.slow
@@ -180,8 +192,9 @@ def test_step_gets_all_batches_of_a_second_loader():
         drawn.append(int(next(batches)))
         return functional.cross_entropy(model(batch[0]), batch[1])
 
-    with pytest.warns(UserWarning, match="cannot be identified"):
+    with pytest.warns(UserWarning, match="cannot be identified") as warnings:
         train(training_step=step)
+    assert not any("trial steps" in str(warning.message) for warning in warnings)
     assert drawn == list(range(len(drawn)))
     assert int(next(batches)) == len(drawn)
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import glob
 import multiprocessing
 import os
 import queue
 import shutil
 import socket
+import sqlite3
 import subprocess
 import tempfile
 import threading
@@ -72,6 +74,120 @@ def test_trial_can_replace_folders_and_take_a_lock_twice():
 
     assert call_isolated([trial]) == [[["inner"], "2", False]]
     assert sorted(map(str, Path().rglob("*"))) == ["best", "best/old"]
+
+
+def test_listing_has_the_changes_of_the_trial():
+    Path("cases").mkdir()
+    for name in ("kept", "changed", "gone"):
+        Path("cases", name).write_text("1")
+    before = read_folder()
+
+    def trial():
+        Path("cases/new").write_text("2")
+        Path("cases/changed").write_text("3")
+        os.remove("cases/gone")
+        sizes = {entry.name: entry.stat().st_size for entry in os.scandir("cases")}
+        return [sorted(os.listdir("cases")), [Path(name).read_text() for name in sorted(glob.glob("cases/*"))], sizes]
+
+    assert call_isolated([trial]) == [
+        [["changed", "kept", "new"], ["3", "1", "2"], {"changed": 1, "kept": 1, "new": 1}]
+    ]
+    assert read_folder() == before
+
+
+def test_links_of_a_trial_lead_to_no_real_file():
+    Path("real").write_text("1")
+
+    def trial():
+        for step in "23":
+            Path(step).write_text(step)
+            os.symlink(step, "next")
+            os.replace("next", "latest")
+        os.link("3", "hard")
+        os.symlink("real", "alias")
+        Path("alias").write_text("4")
+        return [Path("latest").read_text(), Path("latest").is_symlink(), Path("hard").read_text()]
+
+    assert call_isolated([trial]) == [["3", True, "3"]]
+    assert (os.listdir(), Path("real").read_text()) == (["real"], "1")
+
+
+def test_scratch_database_is_removed():
+    def trial():
+        for _ in range(2):
+            database = sqlite3.connect("scratch.db")
+            database.execute("create table hits (label)")
+            database.close()
+            os.remove("scratch.db")
+        return "done"
+
+    assert call_isolated([trial]) == ["done"]
+    assert os.listdir() == []
+
+
+def test_trial_that_is_cut_short_leaves_no_lock_and_no_temporary_file():
+    def trial():
+        os.close(os.open("lock", os.O_CREAT | os.O_EXCL))
+        Path(tempfile.mkdtemp(dir="."), "file").touch()
+        os._exit(0)
+
+    assert call_isolated([trial]) == [None]
+    assert os.listdir() == []
+
+
+def test_released_lock_of_another_process_stays():
+    def trial():
+        os.close(os.open("lock", os.O_CREAT | os.O_EXCL))
+        os.remove("lock")
+        return subprocess.run(["touch", "lock"], check=False).returncode
+
+    assert call_isolated([trial]) == [0]
+    assert os.listdir() == ["lock"]
+
+
+def test_sealed_trial_starts_no_server():
+    assert call_isolated([lambda: subprocess.Popen(["touch", "started"]).wait()]) == [None]
+    assert os.listdir() == []
+
+
+def test_trial_that_reads_an_open_file_by_its_name_is_repeated():
+    with open("x", "wb", buffering=0) as file:
+        assert call_isolated([lambda: [file.write(b"a"), Path("x").read_text()]], may_repeat=True) == [[1, "a"]]
+
+
+def test_trial_that_names_its_file_to_a_local_server_is_repeated():
+    def trial():
+        Path("request").write_text("a")
+        socket.create_connection(address).close()
+        return "sent"
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = server.getsockname()
+        assert call_isolated([trial]) == [None]
+        assert call_isolated([trial], may_repeat=True) == ["sent"]
+    assert Path("request").read_text() == "a"
+
+
+@pytest.mark.slow
+def test_trial_that_waits_for_the_semaphore_of_another_process_is_repeated():
+    asked, answered = (multiprocessing.get_context("fork").Semaphore(0) for _ in range(2))
+    server = threading.Thread(target=lambda: asked.acquire(timeout=30) and answered.release())
+    server.start()
+    assert call_isolated([lambda: asked.release() or answered.acquire()], may_repeat=True) == [True]
+    server.join()
+
+
+@pytest.mark.slow
+def test_slow_programs_do_not_count_as_polling(monkeypatch):
+    monkeypatch.setattr(isolation, "MAX_STALLED_SECONDS", 2.0)
+
+    def trial():
+        for _ in range(30):
+            subprocess.run(["sleep", "0.1"], check=True)
+            sum(range(1_000_000))
+        return "done"
+
+    assert call_isolated([trial]) == ["done"]
 
 
 def test_program_does_not_see_a_removed_file():
