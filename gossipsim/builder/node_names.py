@@ -36,6 +36,7 @@ from gossipsim.config import Issue
 from gossipsim.config.build_errors import abbreviate_names, config_error
 from gossipsim.network import Constant, Exponential, Links, LogNormal, Network, PerEdge, PerNode, Stragglers
 from gossipsim.network.durations import Table, is_site_table, to_names
+from gossipsim.network.forms import get_integer_labels
 from gossipsim.network.renumbered import RenumberedModel, RenumberedNetwork, follow_labels
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.network.site_labels import agree_by_position, are_ascending, are_generic, find_shared_words, match_names
@@ -118,6 +119,8 @@ class _NamedInputs:
     def graph_has_names(self) -> bool:
         if not self.algorithm.uses_graph:
             return False
+        if get_integer_labels(self.algorithm.network.topology):
+            return True
         return self.weights_have_labels or any(_list_graph_names(self.algorithm.network))
 
 
@@ -129,7 +132,7 @@ def _align_graph(
     network = algorithm.network
     order = None
     if algorithm.uses_graph or inputs.links_place_all_nodes:  # naming one node must not move the others
-        order = _find_graph_order(network.node_names, clients)
+        order = _find_graph_order(network.node_names or get_integer_labels(network.topology), clients)
         alignment.has_respelled_order = bool(order) and {*network.node_names} != {*clients}
     if algorithm.uses_graph and order:
         algorithm = replace(algorithm, network=RenumberedNetwork(network, order))

@@ -15,13 +15,15 @@ from gossipsim.network.spectrum import as_matrix
 from gossipsim.network.topologies import Graph
 from gossipsim.spec.build import Spec
 
+_INTEGER_LABELS = "integer_labels"
+
 
 def adjacency(matrix: Any) -> Graph:
     """The graph of an adjacency matrix. It is directed unless the matrix is symmetric.
 
     Args:
         matrix: (n, n), dense or sparse. As in networkx, entry [u, v] is the `weight` of the edge on which u sends to v.
-            The labels of a data frame name the nodes.
+            The labels of a data frame name the nodes. Integers do so only if the clients have them as names.
 
     Raises:
         ValueError: If it is not a square matrix of finite, non-negative numbers.
@@ -41,7 +43,8 @@ def adjacency(matrix: Any) -> Graph:
     empty: Graph = nx.DiGraph() if (A - A.T).nnz else nx.Graph()
     graph: Graph = nx.from_scipy_sparse_array(A, create_using=empty)
     nx.set_node_attributes(graph, dict(enumerate(labels)), "label")
-    nx.set_node_attributes(graph, dict(enumerate(_list_integer_labels(matrix))), "name")
+    if integer_labels := _list_integer_labels(matrix):
+        graph.graph[_INTEGER_LABELS] = integer_labels
     return graph
 
 
@@ -52,6 +55,11 @@ def _list_labels(matrix: Any) -> list[str]:
     labels = list(matrix.index)
     are_names = matrix.index.is_unique and all(isinstance(label, str) for label in labels)
     return labels if are_names and set(labels) == set(matrix.columns) else []
+
+
+def get_integer_labels(topology: Any) -> list[str]:
+    """The integer labels of an adjacency table. They name its nodes only if they are the names of the clients."""
+    return list(topology.graph.get(_INTEGER_LABELS, ())) if isinstance(topology, nx.Graph) else []
 
 
 def _list_integer_labels(matrix: Any) -> list[str]:
