@@ -7,7 +7,7 @@ Source: Caldas et al., LEAF: A Benchmark for Federated Settings, arXiv 1812.0109
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 from os import PathLike, fspath
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,7 @@ from gossipsim.config.graphs import convert_partition_file, is_matrix
 from gossipsim.data.assigned import FromFile
 from gossipsim.data.forms import PerNode
 from gossipsim.data.owner_files import SavedPartition, order_clients, peek_partition
+from gossipsim.network.spectrum import as_matrix
 from gossipsim.tasks.node_files import count_consecutive, is_per_node_path
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.world.hosting import Hosting
@@ -99,11 +100,23 @@ def warn_about_sorted_clients(arguments: Mapping[str, Any]) -> Iterator[str]:
     else:  # the nodes have moved, and lists with them
         unmoved = [name for name, value in per_node.items() if callable(value.data)]
         for name in ("topology", "mixing"):
-            if any(is_matrix(split_name(value)[0]) for value in expand_sweep(arguments.get(name))):
+            values = [split_name(value)[0] for value in expand_sweep(arguments.get(name))]
+            if any(_changes_matrix(per_node[moved].given_positions, value) for value in values):
                 unmoved.append(name)
     for name in unmoved:
         problem = f"the clients of {moved} are sorted by their numbers, and {name} is paired with them by position"
         yield WarningText("node-order", f"{problem}; write both in the order 0 to n - 1")
+
+
+def _changes_matrix(order: Sequence[int], value: Any) -> bool:
+    """Whether a value is a matrix, and differs if its nodes are in this order."""
+    if not is_matrix(value):
+        return False
+    try:
+        matrix = as_matrix(value)
+    except ValueError:  # the checks of the network report it
+        return False
+    return matrix.shape[0] == len(order) and (matrix[list(order)][:, list(order)] - matrix).nnz > 0
 
 
 def count_file_nodes(params: Mapping[str, Any]) -> int | None:

@@ -163,8 +163,9 @@ UNSORTED = gs.per_node({1: "b", 0: "a"})
         ({"train": gs.per_node(str), "initial": UNSORTED}, ["train"]),
         ({"train": (X, Y), "val": UNSORTED, "partition": SHARDS[:2]}, ["partition"]),
         ({"train": UNSORTED, "test": gs.per_node(str)}, ["test"]),
-        ({"data": UNSORTED, "topology": gs.sweep("ring", own=np.ones((2, 2)))}, ["topology"]),
-        ({"train": UNSORTED, "mixing": [[0.5, 0.5], [0.5, 0.5]]}, ["mixing"]),
+        ({"data": UNSORTED, "topology": gs.sweep("ring", own=np.tri(2))}, ["topology"]),
+        ({"train": UNSORTED, "mixing": [[0.5, 0.5], [0, 1]]}, ["mixing"]),
+        ({"train": UNSORTED, "mixing": np.full((2, 2), 0.5)}, []),
         ({"train": UNSORTED, "test": gs.per_node(["b", "a"]), "topology": nx.path_graph(2)}, []),
         ({"train": gs.per_node({0: "a", 1: "b"}), "test": UNSORTED, "mixing": np.eye(2)}, []),
         ({"train": gs.per_node({0: "a", 1: "b"}), "test": gs.per_node(str), "mixing": np.eye(2)}, []),
@@ -182,6 +183,13 @@ def test_both_calls_warn_about_a_matrix_beside_sorted_clients():
         train(clients, mixing=W)
     with pytest.warns(gs.ExperimentWarning, match="clients of data are sorted"):
         gs.minimize(lambda x, data: (data[0] @ x).square().mean(), torch.ones(3), data=clients, mixing=W, steps=1)
+
+
+def test_integer_labels_that_name_no_clients_are_positions():
+    adjacency = nx.to_pandas_adjacency(nx.path_graph([1, 2, 3, 4]))
+    run = train(partition=dict(enumerate(SHARDS)), topology=adjacency, mixing="MetropolisHastings")
+    assert_gossips(run)
+    assert "node-order" not in run.summary["warning_names"]
 
 
 def test_list_of_functions_stays_with_its_sorted_data():
