@@ -142,17 +142,19 @@ def _choose_input(task: DatasetTask, model: nn.Module, batch: Any) -> DatasetTas
     candidates = list_better_inputs(model, usual, entries)
     if not candidates:
         return task
-    if task.training_step is not None and ask(partial(_steps_without, candidates[0], task, model, batch)):
-        return task  # the metrics must get the input that the step trains on
+    if task.training_step is not None:
+        needs = partial(_step_needs_entry, task, model, batch)
+        if ask(lambda: needs(usual) and not needs(candidates[0])):
+            return task  # the metrics must get the input that the step trains on
     return task.with_changes(_names=(candidates[0], task._names[1]), input_choice=InputChoice(candidates[0], usual))
 
 
-def _steps_without(entry: str, task: DatasetTask, model: nn.Module, batch: Mapping[str, Any]) -> bool:
+def _step_needs_entry(task: DatasetTask, model: nn.Module, batch: Mapping[str, Any], entry: str) -> bool:
     try:
         _try_step(task, model, {name: value for name, value in batch.items() if name != entry})
     except TRIAL_ERRORS:
-        return False
-    return True
+        return True
+    return False
 
 
 def _try_step(task: DatasetTask, model: nn.Module, batch: Any) -> None:

@@ -99,12 +99,16 @@ def test_model_is_built_for_the_shape_of_its_input():
     assert next(run.model().parameters()).shape[1] == 5
 
 
-@pytest.mark.parametrize(("read", "other"), [("image", "pixel_values"), ("pixel_values", "image")])
-def test_metrics_get_the_entry_that_the_step_trains_on(read, other):
+@pytest.mark.parametrize(
+    ("read", "other", "has_fallback"),
+    [("image", "pixel_values", False), ("pixel_values", "image", False), ("pixel_values", "image", True)],
+)
+def test_metrics_get_the_entry_that_the_step_trains_on(read, other, has_fallback):
     samples = to_samples(**{read: X, other: RAW})
 
     def step(model, batch):
-        return nn.functional.cross_entropy(model(batch[read]), batch["label"])
+        name = other if has_fallback and read not in batch else read
+        return nn.functional.cross_entropy(model(batch[name]), batch["label"])
 
     run = train(Plain, samples, test=samples, training_step=step, metrics={"entropy": nn.functional.cross_entropy})
     assert run.last["test_entropy"] == pytest.approx(run.last["test_loss"])
