@@ -6,6 +6,7 @@ Each function may be written for torch or for numpy. A trial at x0 decides which
 from __future__ import annotations
 
 import copy
+import gc
 import itertools
 import math
 import warnings
@@ -147,17 +148,26 @@ class FunctionProblem:
         """Whether the first call of the functions has left data in their variables, and a second call leaves none."""
         loaded = self._find_loaded_data()
         new = [data for address, data in loaded.items() if address not in before]
-        arrays = [data for data in new if isinstance(data, Tensor | np.ndarray)]
         # A copy of x belongs to a log of the best point.
-        if not new or any(array.shape == self.x0.shape and array.tolist() == self.x0.tolist() for array in arrays):
+        if not new or any(map(self._is_start, new)):
             return False
         self._try_functions()
         return self._find_loaded_data().keys() == loaded.keys()
 
+    def _is_start(self, data: Any) -> bool:
+        if isinstance(data, list):
+            return all(isinstance(entry, float) for entry in data) and data == self.x0.flatten().tolist()
+        return bool(data.shape == self.x0.shape and data.tolist() == self.x0.tolist())
+
     def _find_loaded_data(self) -> dict[int, Any]:
-        """The arrays, dicts and filled caches that the functions can reach, by address."""
+        """The arrays and lists that the functions can reach, by address."""
         code = [self._given[name] for name in ("functions", "grad", "constraint", "regularizer", "metrics")]
-        return {address: value for address, value in find_reachable(code).items() if _may_be_data(value)}
+        reached = dict(find_reachable(code))
+        # Only the garbage collector has access to the results of `functools.cache`.
+        results = [gc.get_referents(value) for value in reached.values() if isinstance(value, CACHED_FUNCTION)]
+        for result in itertools.chain(*results):
+            reached |= find_reachable(result)
+        return {address: value for address, value in reached.items() if value is not code and _may_be_data(value)}
 
     def _try_functions(self) -> None:
         given = self._given
@@ -387,9 +397,7 @@ def _find_passing(name: str, trial: Callable[..., object], candidates: list[Any]
 def _may_be_data(value: Any) -> bool:
     if isinstance(value, Tensor | np.ndarray):
         return math.prod(value.shape) > 1  # a single number is more likely kept for a log
-    if isinstance(value, CACHED_FUNCTION):
-        return bool(value.cache_info().currsize)
-    return isinstance(value, dict)
+    return isinstance(value, list)
 
 
 def _count_nodes(nodes: int | None, arguments: Iterable[Any]) -> int:

@@ -175,6 +175,23 @@ def test_objective_that_loads_its_data_lazily_is_reused(load):
 
 
 @pytest.mark.slow
+def test_log_of_the_best_point_and_cached_numbers_keep_the_seal():
+    state = {"best": None}
+    weigh = functools.cache(lambda count: 1 / count)
+
+    def objective(x):
+        loss = weigh(2) * (x - 1).square().sum()
+        if state["best"] is None or loss < state["best"]["loss"]:
+            state["best"] = {"loss": loss.item()}
+        with open("calls", "a") as log:
+            print(gs.is_trial(), file=log)
+        return loss
+
+    gs.minimize(objective, torch.zeros(2), steps=3)
+    assert set(Path("calls").read_text().split()) == {"False"}
+
+
+@pytest.mark.slow
 def test_cached_loader_is_called_before_the_objective_is_identified(monkeypatch):
     """The runs of 0.6.0 have the digest of the filled cache."""
     monkeypatch.setattr(sys, "loads_of_test", [], raising=False)
