@@ -241,6 +241,8 @@ def _call_until_failure(
         finally:
             os.kill(child, signal.SIGKILL)
             os.waitpid(child, 0)
+            if len(results) < len(functions):
+                seal.remove_leftovers()
     return results, end
 
 
@@ -262,6 +264,8 @@ def _wait_for_result(receiver: Connection, child: int, seal: Seal, max_stalled: 
             return _End.FAILED
         if receiver in ready:
             return _End.ANSWERED
+        if read_process_state(child) == "Z" and not receiver.poll():  # its workers may keep the pipe open
+            return _End.FAILED
         for sink in [sink for sink in seal.sinks if sink in ready]:
             seal.drain(sink)
 

@@ -84,10 +84,8 @@ class Seal:
         entries = [entry for entry in os.scandir(self._folder) if entry.path != self._leftovers]
         return any(entry.stat().st_mtime > 0 for entry in entries)
 
-    def close(self) -> None:
-        """Removes the stand-ins, and the temporary files and locks of a trial that has been cut short."""
-        for end in (self._stream, self._datagrams, *self.sinks):
-            end.close()
+    def remove_leftovers(self) -> None:
+        """Removes the locks and temporary files of a trial that was cut short."""
         for link in Path(self._leftovers).glob("*"):
             with suppress(OSError):
                 path = link.readlink()
@@ -95,6 +93,10 @@ class Seal:
                     shutil.rmtree(path)
                 else:
                     path.unlink()
+
+    def close(self) -> None:
+        for end in (self._stream, self._datagrams, *self.sinks):
+            end.close()
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def apply(self, keep: int) -> None:
@@ -119,7 +121,7 @@ class Seal:
 
     def _breaks_trial(self, event: str, arguments: tuple[Any, ...]) -> bool:
         """Whether an operation would miss what the trial has written, or start a program that outlives the trial."""
-        if event == "subprocess.Popen" and _is_started_by_user():
+        if event == "subprocess.Popen" and _may_start_server():
             return True
         if event in _PROGRAM_EVENTS or (event == "socket.connect" and _is_local_request(*arguments)):
             return self.has_written_file()
@@ -166,19 +168,24 @@ def _creates_lock_file(path: object, mode: str | None, flags: int) -> bool:
     return mode is None and bool(flags & os.O_EXCL) and isinstance(path, str | bytes) and not os.path.lexists(path)
 
 
-def _is_started_by_user() -> bool:
-    """Whether the user's code calls `Popen` itself, as for a server. `subprocess.run` waits for its program."""
+def _may_start_server() -> bool:
+    """Whether the user's function that calls `Popen` leaves the program running, judging by the methods it names."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code is not subprocess.Popen.__init__.__code__:
         frame = frame.f_back
-    return frame is not None and frame.f_back is not None and is_user_file(frame.f_back.f_code.co_filename)
+    if frame is None or frame.f_back is None:
+        return False
+    caller = frame.f_back.f_code
+    return is_user_file(caller.co_filename) and {"communicate", "wait"}.isdisjoint(caller.co_names)
 
 
 def _is_local_request(connection: socket.socket, address: Any) -> bool:
     """Whether a connection leads to a program that can see this machine's files, and answer."""
     if connection.type != socket.SOCK_STREAM:
         return False
-    return connection.family == socket.AF_UNIX or str(address[0]).startswith(_LOCAL_HOSTS)
+    if connection.family == socket.AF_UNIX:
+        return "pymp-" not in str(address)  # the sockets of `multiprocessing`, on which loaders pass their batches
+    return str(address[0]).startswith(_LOCAL_HOSTS)
 
 
 def _is_datagram_socket(descriptor: int) -> bool:
@@ -261,7 +268,7 @@ class _StandInFiles:
         self._exempt += (f"{self._resolve(path)}/",)
 
     def lend(self, path: str | os.PathLike[str]) -> None:
-        """Lets the trial create a real file or folder. If the trial does not remove it, the parent does."""
+        """Lets the trial create a real file or folder. The parent removes it if the trial is cut short."""
         real = self._resolve(path)
         if not self._is_claimed(real) and (real in self._lent or not self._stays_real(real)):
             self.exempt(real)
@@ -371,11 +378,16 @@ class _StandInFiles:
 
     def _make_symlink(self, original: Callable[..., None], src: Any, dst: Any, *_: Any, **options: Any) -> None:
         link = self._resolve(dst, options.get("dir_fd"))
+        target = self._resolve(os.path.join(os.path.dirname(link), os.fsdecode(src)))
+        is_target_real = os.path.exists(target) and not self._is_claimed(target)
         if self._stays_real(link) or os.path.lexists(link):
             original(src, self._locate(link))
-        else:  # it leads only to stand-ins, so no write goes through it to a real file
-            target = self._resolve(os.path.join(os.path.dirname(link), os.fsdecode(src)))
+        elif not is_target_real:
             original(self._root + target, self._claim(link))
+        elif self._is_claimed(link):
+            os._exit(0)  # writes through such a stand-in would reach real files
+        else:
+            original(src, link)
 
     def _make_hard_link(self, original: Callable[..., None], src: Any, dst: Any, **options: Any) -> None:
         link = self._resolve(dst, options.get("dst_dir_fd"))

@@ -18,6 +18,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
 import gossipsim as gs
 from gossipsim.world import isolation
@@ -95,7 +96,7 @@ def test_listing_has_the_changes_of_the_trial():
     assert read_folder() == before
 
 
-def test_links_of_a_trial_lead_to_no_real_file():
+def test_links_of_a_trial_change_no_real_file():
     Path("real").write_text("1")
 
     def trial():
@@ -105,11 +106,12 @@ def test_links_of_a_trial_lead_to_no_real_file():
             os.replace("next", "latest")
         os.link("3", "hard")
         os.symlink("real", "alias")
+        linked = Path("alias").read_text()
         Path("alias").write_text("4")
-        return [Path("latest").read_text(), Path("latest").is_symlink(), Path("hard").read_text()]
+        return [Path("latest").read_text(), Path("latest").is_symlink(), Path("hard").read_text(), linked]
 
-    assert call_isolated([trial]) == [["3", True, "3"]]
-    assert (os.listdir(), Path("real").read_text()) == (["real"], "1")
+    assert call_isolated([trial]) == [["3", True, "3", "1"]]
+    assert read_folder() == {"real": b"1", "alias": b"1"}
 
 
 def test_scratch_database_is_removed():
@@ -145,8 +147,24 @@ def test_released_lock_of_another_process_stays():
     assert os.listdir() == ["lock"]
 
 
-def test_sealed_trial_starts_no_server():
-    assert call_isolated([lambda: subprocess.Popen(["touch", "started"]).wait()]) == [None]
+def test_finished_trial_keeps_a_temporary_folder_that_a_database_may_name():
+    (folder,) = call_isolated([lambda: tempfile.mkdtemp(dir=".")])
+    assert Path(folder).is_dir()
+
+
+def test_sealed_trial_starts_only_programs_that_it_waits_for():
+    assert call_isolated([lambda: subprocess.Popen(["touch", "started"]).pid]) == [None]
+    assert os.listdir() == []
+    assert call_isolated([lambda: subprocess.Popen(["true"]).wait()]) == [0]
+
+
+@pytest.mark.slow
+def test_trial_with_a_loaders_worker_keeps_its_seal():
+    def trial():
+        Path("log").write_text("1")
+        return [int(batch) for batch in DataLoader(range(3), num_workers=1, multiprocessing_context="fork")]
+
+    assert call_isolated([trial], may_repeat=True) == [[0, 1, 2]]
     assert os.listdir() == []
 
 
