@@ -379,10 +379,11 @@ class _StandInFiles:
     def _make_symlink(self, original: Callable[..., None], src: Any, dst: Any, *_: Any, **options: Any) -> None:
         link = self._resolve(dst, options.get("dir_fd"))
         target = self._resolve(os.path.join(os.path.dirname(link), os.fsdecode(src)))
-        is_target_real = os.path.exists(target) and not self._is_claimed(target)
         if self._stays_real(link) or os.path.lexists(link):
             original(src, self._locate(link))
-        elif not is_target_real:
+        elif self._stays_real(target):  # a temporary file, or the stand-in that another link leads to
+            original(target, self._claim(link))
+        elif self._is_claimed(target) or not os.path.exists(target):
             original(self._root + target, self._claim(link))
         elif self._is_claimed(link):
             os._exit(0)  # writes through such a stand-in would reach real files
