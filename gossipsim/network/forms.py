@@ -43,7 +43,7 @@ def adjacency(matrix: Any) -> Graph:
     empty: Graph = nx.DiGraph() if (A - A.T).nnz else nx.Graph()
     graph: Graph = nx.from_scipy_sparse_array(A, create_using=empty)
     nx.set_node_attributes(graph, dict(enumerate(labels)), "label")
-    if integer_labels := _list_integer_labels(matrix):
+    if integer_labels := MatrixLabels.of(matrix).integer_names:
         graph.graph[_INTEGER_LABELS] = integer_labels
     return graph
 
@@ -60,16 +60,6 @@ def _list_labels(matrix: Any) -> list[str]:
 def get_integer_labels(topology: Any) -> list[str]:
     """The integer labels of an adjacency table. They name its nodes only if they are the names of the clients."""
     return list(topology.graph.get(_INTEGER_LABELS, ())) if isinstance(topology, nx.Graph) else []
-
-
-def _list_integer_labels(matrix: Any) -> list[str]:
-    """The integers on both axes of a data frame. pandas counts from 0 by default, so these numbers name nothing."""
-    labels = MatrixLabels.of(matrix)
-    if labels.rows != labels.columns or not all(map(str.isdecimal, labels.rows)):
-        return []
-    numbers = set(map(int, labels.rows))
-    are_names = len(numbers) == len(labels.rows) and numbers != set(range(len(numbers)))
-    return list(labels.rows) if are_names else []
 
 
 class Periodic:

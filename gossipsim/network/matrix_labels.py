@@ -30,6 +30,13 @@ class MatrixLabels:
         return min(axes, key=_are_integers, default=())
 
     @property
+    def integer_names(self) -> tuple[str, ...]:
+        """The integers that both axes have in the same order, unless they only count the rows."""
+        if self.rows != self.columns or not _are_integers(self.rows) or _are_positions(self.rows):
+            return ()
+        return self.rows
+
+    @property
     def moves_columns(self) -> bool:
         """Whether the columns have the names of the rows in another order."""
         has_words = bool(self.names) and not _are_integers(self.names)
@@ -82,13 +89,17 @@ class MatrixLabels:
 
 
 def _match_axis(nodes: Sequence[str], labels: Sequence[str]) -> list[int] | None:
-    """The position of each node. pandas counts from 0 by default, so these numbers name nothing in any order."""
+    """The position of each node among the labels of one axis."""
     from gossipsim.network.site_labels import match_names
 
     if not nodes or len({*nodes}) != len(labels) or len(nodes) != len(labels):
         return None
-    are_positions = _are_integers(labels) and sorted(map(int, labels)) == list(range(len(labels)))
-    return None if are_positions else match_names(nodes, labels)
+    return None if _are_positions(labels) else match_names(nodes, labels)
+
+
+def _are_positions(labels: Sequence[str]) -> bool:
+    """pandas counts from 0 by default, so these numbers name nothing in any order."""
+    return _are_integers(labels) and sorted(map(int, labels)) == list(range(len(labels)))
 
 
 def _can_name_nodes(labels: Sequence[str]) -> bool:
