@@ -67,7 +67,7 @@ class StepCopies:
 
     @contextmanager
     def restore(self, k: int, step: int) -> Iterator[Scene | None]:
-        """Temporarily restores the rows from before a step. Yields the k-th node; None if there is no copy."""
+        """Rolls the rows back to the start of a step, until the block ends. Yields node k, or None without a copy."""
         X = self._context.X
         copy = self._copies.get(step)
         if copy is None or find_non_finite_rows(copy.X)[k]:  # the previous round has spoiled the row

@@ -57,7 +57,7 @@ class Seal:
 
     def __init__(self) -> None:
         self._folder = os.path.realpath(tempfile.mkdtemp(prefix="gossipsim-trial-"))
-        self._leftovers = f"{self._folder}/leftovers"  # links to the temporary files and locks that the trial has
+        self._leftovers = f"{self._folder}/leftovers"  # links to the temporary files and locks that the trial holds
         os.mkdir(self._leftovers)
         self._open_files: dict[str, str] = {}  # the stand-ins of inherited descriptors, by the paths of their files
         self._stream, stream_sink = socket.socketpair()
