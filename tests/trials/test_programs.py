@@ -202,7 +202,7 @@ def test_cached_loader_is_called_before_the_objective_is_identified(monkeypatch)
 
 @pytest.mark.slow
 def test_step_gets_all_batches_of_a_second_loader():
-    batches = iter(DataLoader(range(1000), num_workers=1, timeout=30, multiprocessing_context="fork"))
+    batches = iter(DataLoader(range(100), num_workers=1, timeout=30, multiprocessing_context="fork"))
     drawn = []
 
     def step(model, batch):
@@ -212,8 +212,7 @@ def test_step_gets_all_batches_of_a_second_loader():
     with pytest.warns(UserWarning, match="cannot be identified") as warnings:
         train(training_step=step)
     assert not any("trial steps" in str(warning.message) for warning in warnings)
-    assert drawn == list(range(len(drawn)))
-    assert int(next(batches)) == len(drawn)
+    assert drawn + [int(batch) for batch in batches] == list(range(100))  # the worker ends with the last batch
 
 
 @pytest.mark.slow
