@@ -142,11 +142,20 @@ def _choose_input(task: DatasetTask, model: nn.Module, batch: Any) -> DatasetTas
     candidates = list_better_inputs(model, usual, entries)
     if not candidates:
         return task
-    if task.training_step is not None:
-        needs = partial(_step_needs_entry, task, model, batch)
-        if ask(lambda: needs(usual) and not needs(candidates[0])):
-            return task  # the metrics must get the input that the step trains on
+    if task.training_step is not None and ask(partial(_step_prefers_entry, task, model, batch, usual, candidates[0])):
+        return task  # the metrics must get the input that the step trains on
     return task.with_changes(_names=(candidates[0], task._names[1]), input_choice=InputChoice(candidates[0], usual))
+
+
+def _step_prefers_entry(task: DatasetTask, model: nn.Module, batch: Mapping[str, Any], entry: str, other: str) -> bool:
+    """Whether the step passes `entry` to the model before `other`. If it passes neither, whether it needs only that."""
+    inputs: list[Any] = []
+    with suppress(*TRIAL_ERRORS), model.register_forward_pre_hook(lambda _, arguments: inputs.extend(arguments[:1])):
+        _try_step(task, model, batch)
+    for passed in inputs:
+        if passed is batch[entry] or passed is batch[other]:
+            return passed is batch[entry]
+    return _step_needs_entry(task, model, batch, entry) and not _step_needs_entry(task, model, batch, other)
 
 
 def _step_needs_entry(task: DatasetTask, model: nn.Module, batch: Mapping[str, Any], entry: str) -> bool:

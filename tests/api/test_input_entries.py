@@ -108,7 +108,18 @@ def test_metrics_get_the_entry_that_the_step_trains_on(read, other, has_fallback
 
     def step(model, batch):
         name = other if has_fallback and read not in batch else read
-        return nn.functional.cross_entropy(model(batch[name]), batch["label"])
+        return nn.functional.cross_entropy(model(batch[name].clone()), batch["label"])
+
+    run = train(Plain, samples, test=samples, training_step=step, metrics={"entropy": nn.functional.cross_entropy})
+    assert run.last["test_entropy"] == pytest.approx(run.last["test_loss"])
+
+
+@pytest.mark.parametrize(("read", "other"), [("image", "pixel_values"), ("pixel_values", "image")])
+def test_metrics_get_the_models_entry_if_the_step_needs_both(read, other):
+    samples = to_samples(**{read: X, other: RAW[:, :3]})
+
+    def step(model, batch):
+        return nn.functional.cross_entropy(model(batch[read]), batch["label"]) + 0 * batch[other].sum()
 
     run = train(Plain, samples, test=samples, training_step=step, metrics={"entropy": nn.functional.cross_entropy})
     assert run.last["test_entropy"] == pytest.approx(run.last["test_loss"])
