@@ -241,8 +241,7 @@ def _call_until_failure(
         finally:
             os.kill(child, signal.SIGKILL)
             os.waitpid(child, 0)
-            if len(results) < len(functions):
-                seal.remove_leftovers()
+            seal.remove_leftovers(was_cut_short=len(results) < len(functions))
     return results, end
 
 

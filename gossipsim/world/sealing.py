@@ -16,7 +16,6 @@ import queue
 import shutil
 import socket
 import stat
-import subprocess
 import sys
 import tempfile
 import threading
@@ -24,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
 import numpy as np
@@ -44,6 +43,9 @@ _MAP_FIXED = 0x10  # on Linux; the module mmap lacks it
 _PROGRAM_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.spawn", "os.exec"})
 _LOCAL_HOSTS = ("127.", "localhost", "::1")
 
+_SCRATCH = ".scratch"
+"""The suffix of the leftovers that are removed even after a complete trial."""
+
 
 class Seal:
     """The stand-ins for one fork. The parent creates and watches them, and the child calls :meth:`apply`.
@@ -57,7 +59,7 @@ class Seal:
 
     def __init__(self) -> None:
         self._folder = os.path.realpath(tempfile.mkdtemp(prefix="gossipsim-trial-"))
-        self._leftovers = f"{self._folder}/leftovers"  # links to the temporary files and locks that the trial holds
+        self._leftovers = f"{self._folder}/leftovers"  # links to the real files that the trial has created
         os.mkdir(self._leftovers)
         self._open_files: dict[str, str] = {}  # the stand-ins of inherited descriptors, by the paths of their files
         self._stream, stream_sink = socket.socketpair()
@@ -84,12 +86,12 @@ class Seal:
         entries = [entry for entry in os.scandir(self._folder) if entry.path != self._leftovers]
         return any(entry.stat().st_mtime > 0 for entry in entries)
 
-    def remove_leftovers(self) -> None:
-        """Removes the locks and temporary files of a trial that was cut short."""
-        for link in Path(self._leftovers).glob("*"):
+    def remove_leftovers(self, *, was_cut_short: bool) -> None:
+        """Removes the trial's links and each `TemporaryDirectory`. If it was cut short, also its locks and files."""
+        for link in Path(self._leftovers).glob("*" if was_cut_short else f"*{_SCRATCH}"):
             with suppress(OSError):
                 path = link.readlink()
-                if path.is_dir():
+                if path.is_dir() and not path.is_symlink():
                     shutil.rmtree(path)
                 else:
                     path.unlink()
@@ -109,13 +111,15 @@ class Seal:
 
         def observe(event: str, arguments: tuple[Any, ...]) -> None:
             if event in ("tempfile.mkstemp", "tempfile.mkdtemp"):
-                files.lend(arguments[0])
+                files.lend(arguments[0], is_scratch=_find_caller("tempfile.TemporaryDirectory.__init__") is not None)
             elif event == "open" and _creates_lock_file(*arguments):
                 files.lend(arguments[0])  # or the trial could not remove it, and would wait for its own lock
             elif event == "sqlite3.connect" and _is_path(arguments[0]) and not os.path.lexists(arguments[0]):
                 files.exempt(arguments[0])  # SQLite creates a real file, which the trial may have to remove
             elif self._breaks_trial(event, arguments):
                 os._exit(0)
+            elif event in _PROGRAM_EVENTS:
+                files.note_program()
 
         sys.addaudithook(observe)
 
@@ -168,14 +172,19 @@ def _creates_lock_file(path: object, mode: str | None, flags: int) -> bool:
     return mode is None and bool(flags & os.O_EXCL) and isinstance(path, str | bytes) and not os.path.lexists(path)
 
 
+def _find_caller(function: str) -> CodeType | None:
+    """The code that has called the function with this dotted name; None if that function is not running."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}" != function:
+        frame = frame.f_back
+    return frame.f_back.f_code if frame is not None and frame.f_back is not None else None
+
+
 def _may_start_server() -> bool:
     """Whether the user's function that calls `Popen` leaves the program running, judging by the methods it names."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code is not subprocess.Popen.__init__.__code__:
-        frame = frame.f_back
-    if frame is None or frame.f_back is None:
+    caller = _find_caller("subprocess.Popen.__init__")
+    if caller is None:
         return False
-    caller = frame.f_back.f_code
     return is_user_file(caller.co_filename) and {"communicate", "wait"}.isdisjoint(caller.co_names)
 
 
@@ -249,7 +258,8 @@ class _Listing(Iterator[os.DirEntry[Any]]):
 class _StandInFiles:
     """Gives each path that the trial writes, creates or removes a stand-in, which it then sees instead.
 
-    Caches stay real, since a compiler must find its files. So do the temporary files that the trial creates.
+    Caches stay real, since a compiler must find its files. So do the temporary files that the trial creates. The output
+    of its programs is real, and so is the removal of that output.
     """
 
     def __init__(self, folder: str, leftovers: str) -> None:
@@ -258,6 +268,7 @@ class _StandInFiles:
         self._lent: dict[str, str] = {}  # the link in `leftovers` of each path that the trial has to remove
         self._exempt: tuple[str, ...] = (f"{folder}/",)
         self._claimed: set[str] = set()  # these paths, and all below them, are looked up under the root
+        self._first_program_ns: int | None = None  # when the trial's first program started, by the clock of files
         self._thread = threading.local()
         self.exempt(get_cache_folder())
         for cache in (get_cache_folder().parent, os.environ.get("TORCHINDUCTOR_CACHE_DIR")):
@@ -267,14 +278,24 @@ class _StandInFiles:
     def exempt(self, path: str | os.PathLike[str]) -> None:
         self._exempt += (f"{self._resolve(path)}/",)
 
-    def lend(self, path: str | os.PathLike[str]) -> None:
-        """Lets the trial create a real file or folder. The parent removes it if the trial is cut short."""
+    def lend(self, path: str | os.PathLike[str], *, is_scratch: bool = False) -> None:
+        """Lets the trial create a real file or folder. See :meth:`Seal.remove_leftovers`."""
         real = self._resolve(path)
         if not self._is_claimed(real) and (real in self._lent or not self._stays_real(real)):
             self.exempt(real)
-            link = self._lent.setdefault(real, f"{self._leftovers}/{len(self._lent)}")
-            with suppress(FileExistsError):
-                os.symlink(real, link)
+            self._note_leftover(real, is_scratch=is_scratch)
+
+    def _note_leftover(self, real: str, *, is_scratch: bool) -> None:
+        suffix = _SCRATCH if is_scratch else ""
+        link = self._lent.setdefault(real, f"{self._leftovers}/{len(self._lent)}{suffix}")
+        with suppress(FileExistsError):
+            os.symlink(real, link)
+
+    def note_program(self) -> None:
+        """Announces the start of another program. Real files that change from now on count as its output."""
+        if self._first_program_ns is None:
+            os.utime(self._leftovers)
+            self._first_program_ns = os.stat(self._leftovers).st_ctime_ns
 
     def install(self) -> None:
         builtins.open = io.open = partial(self._open, io.open)
@@ -389,6 +410,7 @@ class _StandInFiles:
             os._exit(0)  # writes through such a stand-in would reach real files
         else:
             original(src, link)
+            self._note_leftover(link, is_scratch=True)
 
     def _make_hard_link(self, original: Callable[..., None], src: Any, dst: Any, **options: Any) -> None:
         link = self._resolve(dst, options.get("dst_dir_fd"))
@@ -405,13 +427,19 @@ class _StandInFiles:
 
     def _remove(self, original: Callable[..., None], path: Any, *, dir_fd: int | None = None) -> None:
         real = self._resolve(path, dir_fd)
-        if self._is_claimed(real) or self._stays_real(real) or not os.path.lexists(real):
+        if real in self._lent and not self._is_claimed(real):
+            original(real)
+            with suppress(FileNotFoundError):
+                os.unlink(self._lent[real])  # another process may take the same lock
+        elif self._is_claimed(real) or self._stays_real(real) or not os.path.lexists(real):
             original(self._locate(real))
+        elif self._first_program_ns is not None and os.lstat(real).st_ctime_ns >= self._first_program_ns:
+            try:
+                original(real)
+            except OSError:  # a folder that still has older files
+                self._claim(real)
         else:
             self._claim(real)
-        if real in self._lent:  # another process may take the same lock
-            with suppress(FileNotFoundError):
-                os.unlink(self._lent[real])
 
     def _rename(self, original: Callable[..., None], src: Any, dst: Any, **folders: int | None) -> None:
         source = self._resolve(src, folders.get("src_dir_fd"))

@@ -113,7 +113,54 @@ def test_links_of_a_trial_change_no_real_file():
         return [Path("latest").read_text(), Path("latest").is_symlink(), Path("hard").read_text(), linked]
 
     assert call_isolated([trial]) == [["3", True, "3", "1"]]
-    assert read_folder() == {"real": b"1", "alias": b"1"}
+    assert read_folder() == {"real": b"1"}
+
+
+@pytest.mark.parametrize("end", ["removes it", "keeps it", "is cut short"])
+def test_link_to_a_real_folder_is_gone_after_the_trial(end):
+    Path("meshes").mkdir()
+    Path("meshes/fine").write_text("1")
+
+    def trial():
+        os.symlink("meshes", "input")
+        content = subprocess.check_output(["cat", "input/fine"], text=True)
+        if end == "removes it":
+            os.remove("input")
+            os.symlink("meshes", "input")
+        elif end == "is cut short":
+            os._exit(0)
+        return content
+
+    assert call_isolated([trial]) == [None if end == "is cut short" else "1"]
+    assert sorted(map(str, Path().rglob("*"))) == ["meshes", "meshes/fine"]
+
+
+def test_trial_removes_the_output_of_its_program_but_no_older_file():
+    Path("results").mkdir()
+    Path("results/old").write_text("1")
+    Path("best").write_text("2")
+    time.sleep(0.02)  # the clock of files has coarse ticks
+
+    def trial():
+        for _ in range(2):
+            subprocess.run("mkdir out && touch out/x results/new", shell=True, check=True)
+            shutil.rmtree("out")
+        shutil.rmtree("results")
+        os.remove("best")
+        return os.listdir()
+
+    assert call_isolated([trial]) == [[]]
+    assert sorted(map(str, Path().rglob("*"))) == ["best", "results", "results/old"]
+
+
+def test_trial_without_a_program_keeps_a_file_that_another_process_has_just_written():
+    def trial():
+        os.close(os.open("latest", os.O_CREAT))  # passes the seal, as another worker would
+        os.remove("latest")
+        return os.listdir()
+
+    assert call_isolated([trial]) == [[]]
+    assert os.listdir() == ["latest"]
 
 
 def test_scratch_database_is_removed():
@@ -152,6 +199,12 @@ def test_released_lock_of_another_process_stays():
 def test_finished_trial_keeps_a_temporary_folder_that_a_database_may_name():
     (folder,) = call_isolated([lambda: tempfile.mkdtemp(dir=".")])
     assert Path(folder).is_dir()
+
+
+def test_temporary_directory_that_a_trial_keeps_is_removed():
+    kept = []
+    assert call_isolated([lambda: kept.append(tempfile.TemporaryDirectory(dir=".")) or len(os.listdir())]) == [1]
+    assert os.listdir() == []
 
 
 def test_sealed_trial_starts_only_programs_that_it_waits_for():
