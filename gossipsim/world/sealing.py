@@ -192,9 +192,12 @@ def _is_local_request(connection: socket.socket, address: Any) -> bool:
     """Whether a connection leads to a program that can see this machine's files, and answer."""
     if connection.type != socket.SOCK_STREAM:
         return False
-    if connection.family == socket.AF_UNIX:
-        return "pymp-" not in str(address)  # the sockets of `multiprocessing`, on which loaders pass their batches
-    return str(address[0]).startswith(_LOCAL_HOSTS)
+    if connection.family != socket.AF_UNIX:
+        return str(address[0]).startswith(_LOCAL_HOSTS)
+    if "pymp-" in str(address):  # a socket of `multiprocessing`, on which loaders also pass their batches
+        caller = _find_caller("multiprocessing.connection.Client")
+        return caller is not None and is_user_file(caller.co_filename)
+    return True
 
 
 def _is_datagram_socket(descriptor: int) -> bool:

@@ -13,6 +13,7 @@ import subprocess
 import tempfile
 import threading
 import time
+from multiprocessing.connection import Client, Listener
 from pathlib import Path
 
 import numpy as np
@@ -239,6 +240,16 @@ def test_trial_that_names_its_file_to_a_local_server_is_repeated():
         assert call_isolated([trial]) == [None]
         assert call_isolated([trial], may_repeat=True) == ["sent"]
     assert Path("request").read_text() == "a"
+
+
+def test_trial_that_names_its_file_to_a_listener_of_multiprocessing_gives_up():
+    def trial():
+        Path("request").write_text("a")
+        Client(listener.address).close()
+        return "sent"
+
+    with Listener() as listener:
+        assert call_isolated([trial]) == [None]
 
 
 @pytest.mark.slow
