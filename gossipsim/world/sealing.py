@@ -59,7 +59,7 @@ class Seal:
 
     def __init__(self) -> None:
         self._folder = os.path.realpath(tempfile.mkdtemp(prefix="gossipsim-trial-"))
-        self._leftovers = f"{self._folder}/leftovers"  # links to the real files that the trial has created
+        self._leftovers = f"{self._folder}/leftovers"  # links to the temporary files and locks that the trial holds
         os.mkdir(self._leftovers)
         self._open_files: dict[str, str] = {}  # the stand-ins of inherited descriptors, by the paths of their files
         self._stream, stream_sink = socket.socketpair()
@@ -87,11 +87,11 @@ class Seal:
         return any(entry.stat().st_mtime > 0 for entry in entries)
 
     def remove_leftovers(self, *, was_cut_short: bool) -> None:
-        """Removes the trial's links and each `TemporaryDirectory`. If it was cut short, also its locks and files."""
+        """Removes each `TemporaryDirectory` of the trial. If it was cut short, also its locks and temporary files."""
         for link in Path(self._leftovers).glob("*" if was_cut_short else f"*{_SCRATCH}"):
             with suppress(OSError):
                 path = link.readlink()
-                if path.is_dir() and not path.is_symlink():
+                if path.is_dir():
                     shutil.rmtree(path)
                 else:
                     path.unlink()
@@ -117,9 +117,10 @@ class Seal:
             elif event == "sqlite3.connect" and _is_path(arguments[0]) and not os.path.lexists(arguments[0]):
                 files.exempt(arguments[0])  # SQLite creates a real file, which the trial may have to remove
             elif self._breaks_trial(event, arguments):
+                files.undo_links()
                 os._exit(0)
             elif event in _PROGRAM_EVENTS:
-                files.note_program()
+                files.has_run_program = True
 
         sys.addaudithook(observe)
 
@@ -261,8 +262,8 @@ class _Listing(Iterator[os.DirEntry[Any]]):
 class _StandInFiles:
     """Gives each path that the trial writes, creates or removes a stand-in, which it then sees instead.
 
-    Caches stay real, since a compiler must find its files. So do the temporary files that the trial creates. The output
-    of its programs is real, and so is the removal of that output.
+    Caches stay real, since a compiler must find its files. So do the temporary files that the trial creates.
+    The output of its programs is real, but its removal is not: the trial's copy of that output would be lost, too.
     """
 
     def __init__(self, folder: str, leftovers: str) -> None:
@@ -271,7 +272,8 @@ class _StandInFiles:
         self._lent: dict[str, str] = {}  # the link in `leftovers` of each path that the trial has to remove
         self._exempt: tuple[str, ...] = (f"{folder}/",)
         self._claimed: set[str] = set()  # these paths, and all below them, are looked up under the root
-        self._first_program_ns: int | None = None  # when the trial's first program started, by the clock of files
+        self._links: set[str] = set()  # the real links that the trial has made to existing files
+        self.has_run_program = False
         self._thread = threading.local()
         self.exempt(get_cache_folder())
         for cache in (get_cache_folder().parent, os.environ.get("TORCHINDUCTOR_CACHE_DIR")):
@@ -286,19 +288,16 @@ class _StandInFiles:
         real = self._resolve(path)
         if not self._is_claimed(real) and (real in self._lent or not self._stays_real(real)):
             self.exempt(real)
-            self._note_leftover(real, is_scratch=is_scratch)
+            suffix = _SCRATCH if is_scratch else ""
+            link = self._lent.setdefault(real, f"{self._leftovers}/{len(self._lent)}{suffix}")
+            with suppress(FileExistsError):
+                os.symlink(real, link)
 
-    def _note_leftover(self, real: str, *, is_scratch: bool) -> None:
-        suffix = _SCRATCH if is_scratch else ""
-        link = self._lent.setdefault(real, f"{self._leftovers}/{len(self._lent)}{suffix}")
-        with suppress(FileExistsError):
-            os.symlink(real, link)
-
-    def note_program(self) -> None:
-        """Announces the start of another program. Real files that change from now on count as its output."""
-        if self._first_program_ns is None:
-            os.utime(self._leftovers)
-            self._first_program_ns = os.stat(self._leftovers).st_ctime_ns
+    def undo_links(self) -> None:
+        """Removes the real links, which a repeat would make again. After a program, it may skip that setup instead."""
+        if not self.has_run_program:
+            for link in list(self._links):
+                os.remove(link)
 
     def install(self) -> None:
         builtins.open = io.open = partial(self._open, io.open)
@@ -413,7 +412,7 @@ class _StandInFiles:
             os._exit(0)  # writes through such a stand-in would reach real files
         else:
             original(src, link)
-            self._note_leftover(link, is_scratch=True)
+            self._links.add(link)
 
     def _make_hard_link(self, original: Callable[..., None], src: Any, dst: Any, **options: Any) -> None:
         link = self._resolve(dst, options.get("dst_dir_fd"))
@@ -430,19 +429,18 @@ class _StandInFiles:
 
     def _remove(self, original: Callable[..., None], path: Any, *, dir_fd: int | None = None) -> None:
         real = self._resolve(path, dir_fd)
-        if real in self._lent and not self._is_claimed(real):
+        if real in self._links:
+            self._links.remove(real)
             original(real)
-            with suppress(FileNotFoundError):
-                os.unlink(self._lent[real])  # another process may take the same lock
-        elif self._is_claimed(real) or self._stays_real(real) or not os.path.lexists(real):
+            if not self._is_claimed(real):
+                return
+        if self._is_claimed(real) or self._stays_real(real) or not os.path.lexists(real):
             original(self._locate(real))
-        elif self._first_program_ns is not None and os.lstat(real).st_ctime_ns >= self._first_program_ns:
-            try:
-                original(real)
-            except OSError:  # a folder that still has older files
-                self._claim(real)
         else:
             self._claim(real)
+        if real in self._lent:  # another process may take the same lock
+            with suppress(FileNotFoundError):
+                os.unlink(self._lent[real])
 
     def _rename(self, original: Callable[..., None], src: Any, dst: Any, **folders: int | None) -> None:
         source = self._resolve(src, folders.get("src_dir_fd"))

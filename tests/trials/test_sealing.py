@@ -114,54 +114,53 @@ def test_links_of_a_trial_change_no_real_file():
         return [Path("latest").read_text(), Path("latest").is_symlink(), Path("hard").read_text(), linked]
 
     assert call_isolated([trial]) == [["3", True, "3", "1"]]
-    assert read_folder() == {"real": b"1"}
+    assert read_folder() == {"real": b"1", "alias": b"1"}
 
 
-@pytest.mark.parametrize("end", ["removes it", "keeps it", "is cut short"])
-def test_link_to_a_real_folder_is_gone_after_the_trial(end):
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_trial_can_make_and_remove_a_link_in_each_call(is_repeated):
     Path("meshes").mkdir()
     Path("meshes/fine").write_text("1")
 
-    def trial():
+    def solve():
         os.symlink("meshes", "input")
+        if is_repeated:
+            Path("request").write_text("2")
         content = subprocess.check_output(["cat", "input/fine"], text=True)
-        if end == "removes it":
-            os.remove("input")
-            os.symlink("meshes", "input")
-        elif end == "is cut short":
-            os._exit(0)
+        os.remove("input")
         return content
 
-    assert call_isolated([trial]) == [None if end == "is cut short" else "1"]
-    assert sorted(map(str, Path().rglob("*"))) == ["meshes", "meshes/fine"]
+    assert call_isolated([solve, solve], may_repeat=True) == ["1", "1"]
+    assert sorted(map(str, Path().rglob("*"))) == ["meshes", "meshes/fine"] + ["request"] * is_repeated
 
 
-def test_trial_removes_the_output_of_its_program_but_no_older_file():
-    Path("results").mkdir()
-    Path("results/old").write_text("1")
-    Path("best").write_text("2")
-    time.sleep(0.02)  # the clock of files has coarse ticks
+def test_link_stays_with_the_folder_that_a_program_has_set_up():
+    Path("mesh").write_text("1")
+
+    def solve():
+        if not Path("case").exists():
+            subprocess.run(["mkdir", "case"], check=True)
+            os.symlink("../mesh", "case/mesh")
+        Path("request").write_text("2")
+        return subprocess.check_output(["cat", "case/mesh", "request"], text=True)
+
+    assert call_isolated([solve], may_repeat=True) == ["12"]
+
+
+def test_trial_removes_no_file_that_its_program_has_written():
+    Path("log").write_text("1")
+    Path("packed").write_text("3")
 
     def trial():
-        for _ in range(2):
-            subprocess.run("mkdir out && touch out/x results/new", shell=True, check=True)
-            shutil.rmtree("out")
-        shutil.rmtree("results")
-        os.remove("best")
-        return os.listdir()
+        subprocess.run("printf 2 >> log && mv packed unpacked", shell=True, check=True)
+        data = Path("unpacked").read_text()
+        os.remove("unpacked")
+        Path("converted").write_text(data)
+        os.rename("log", "archive")
+        return sorted(os.listdir())
 
-    assert call_isolated([trial]) == [[]]
-    assert sorted(map(str, Path().rglob("*"))) == ["best", "results", "results/old"]
-
-
-def test_trial_without_a_program_keeps_a_file_that_another_process_has_just_written():
-    def trial():
-        os.close(os.open("latest", os.O_CREAT))  # passes the seal, as another worker would
-        os.remove("latest")
-        return os.listdir()
-
-    assert call_isolated([trial]) == [[]]
-    assert os.listdir() == ["latest"]
+    assert call_isolated([trial]) == [["archive", "converted"]]
+    assert read_folder() == {"log": b"12", "unpacked": b"3"}
 
 
 def test_scratch_database_is_removed():
