@@ -147,20 +147,17 @@ def _choose_input(task: DatasetTask, model: nn.Module, batch: Any) -> DatasetTas
     return task.with_changes(_names=(candidates[0], task._names[1]), input_choice=InputChoice(candidates[0], usual))
 
 
-def _step_prefers_entry(task: DatasetTask, model: nn.Module, batch: Mapping[str, Any], entry: str, other: str) -> bool:
-    """Whether the step passes `entry` to the model before `other`. If it passes neither, whether it needs only that."""
+def _step_prefers_entry(task: DatasetTask, model: nn.Module, batch: Mapping[str, Any], usual: str, other: str) -> bool:
+    """Whether the step passes `usual` to the model, or needs that entry and does not begin with `other`."""
     inputs: list[Any] = []
     with suppress(*TRIAL_ERRORS), model.register_forward_pre_hook(lambda _, arguments: inputs.extend(arguments[:1])):
-        _try_step(task, model, batch)
-    for passed in inputs:
-        if passed is batch[entry] or passed is batch[other]:
-            return passed is batch[entry]
-    return _step_needs_entry(task, model, batch, entry) and not _step_needs_entry(task, model, batch, other)
-
-
-def _step_needs_entry(task: DatasetTask, model: nn.Module, batch: Mapping[str, Any], entry: str) -> bool:
+        _try_step(task, model, dict(batch))  # a step may pop entries
+    if any(passed is batch[usual] for passed in inputs):
+        return True
+    if inputs and inputs[0] is batch[other]:
+        return False
     try:
-        _try_step(task, model, {name: value for name, value in batch.items() if name != entry})
+        _try_step(task, model, {name: value for name, value in batch.items() if name != usual})
     except TRIAL_ERRORS:
         return True
     return False

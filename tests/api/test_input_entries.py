@@ -114,12 +114,16 @@ def test_metrics_get_the_entry_that_the_step_trains_on(read, other, has_fallback
     assert run.last["test_entropy"] == pytest.approx(run.last["test_loss"])
 
 
-@pytest.mark.parametrize(("read", "other"), [("image", "pixel_values"), ("pixel_values", "image")])
-def test_metrics_get_the_models_entry_if_the_step_needs_both(read, other):
+@pytest.mark.parametrize(
+    ("read", "other", "scales"),
+    [("image", "pixel_values", False), ("image", "pixel_values", True), ("pixel_values", "image", False)],
+)
+def test_metrics_get_the_models_entry_if_the_step_pops_both(read, other, scales):
     samples = to_samples(**{read: X, other: RAW[:, :3]})
 
     def step(model, batch):
-        return nn.functional.cross_entropy(model(batch[read]), batch["label"]) + 0 * batch[other].sum()
+        inputs = batch.pop(read) / 1 if scales else batch.pop(read)
+        return nn.functional.cross_entropy(model(inputs), batch.pop("label")) + 0 * batch.pop(other).sum()
 
     run = train(Plain, samples, test=samples, training_step=step, metrics={"entropy": nn.functional.cross_entropy})
     assert run.last["test_entropy"] == pytest.approx(run.last["test_loss"])
