@@ -297,7 +297,8 @@ class _StandInFiles:
         """Removes the real links, which a repeat would make again. After a program, it may skip that setup instead."""
         if not self.has_run_program:
             for link in list(self._links):
-                os.remove(link)
+                with suppress(OSError):
+                    os.remove(link)
 
     def install(self) -> None:
         builtins.open = io.open = partial(self._open, io.open)
