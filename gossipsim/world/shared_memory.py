@@ -141,12 +141,19 @@ class SharedMemory:
         self._words[self._waits_start + rank] = 0 if peer is None else peer + 1
 
     def find_culprit(self, rank: int) -> int:
-        """Follows the chain of waiting processes from `rank`, and returns the process at its end."""
+        """The first process that has ended in the chain of waits from `rank`, or else the last one."""
+        chain = self.follow_waits(rank)
+        return next(filter(self.has_ended, chain), chain[-1])
+
+    def follow_waits(self, rank: int) -> list[int]:
+        """`rank`, the process that it waits for, and so on. In a cycle, the last one is a repetition."""
+        chain = [rank]
         seen: set[int] = set()
-        while rank not in seen and (awaited := self._words[self._waits_start + rank]) and not self.has_ended(rank):
+        while rank not in seen and (awaited := self._words[self._waits_start + rank]):
             seen.add(rank)
             rank = awaited - 1
-        return rank
+            chain.append(rank)
+        return chain
 
     def add_to_counter(self, index: int, amount: int) -> int:
         """Implements :data:`~gossipsim.world.timeout.SharedCounters`.
@@ -416,11 +423,16 @@ class SharedMemoryTransport:
         self._memory.set_awaited_peer(self.rank, None)
 
     def _explain_loss(self, peer: int) -> str | None:
-        """Why a process will not answer, or None."""
-        culprit = self._memory.find_culprit(peer)
-        if self._memory.has_ended(culprit):
+        """Why a process will not answer, or None.
+
+        Every waiting rank asks this often. With a system call per link of its chain, many ranks would do little else.
+        """
+        if self._memory.has_ended(peer):
+            self._memory.set_awaited_peer(peer, None)  # the chains of other ranks now end there
+        last = self._memory.follow_waits(peer)[-1]
+        if self._memory.has_ended(last):
             return "its process has ended"
-        return STOPPED_MESSAGE if self._stopped.includes(self._memory.get_pid(culprit)) else None
+        return STOPPED_MESSAGE if self._stopped.includes(self._memory.get_pid(last)) else None
 
 
 class _Timespec(ctypes.Structure):

@@ -157,6 +157,21 @@ def test_a_peer_that_has_ended_is_not_waited_for() -> None:
     memory.close()
 
 
+def test_death_within_a_long_chain_of_waits_is_found_with_few_system_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    memory = SharedMemory(32)
+    asked = []
+    monkeypatch.setattr(memory, "has_ended", lambda rank: asked.append(rank) or rank == 20)
+    for rank in range(31):
+        memory.set_awaited_peer(rank, rank + 1)
+    first, neighbor = SharedMemoryTransport(memory, 0), SharedMemoryTransport(memory, 19)
+    assert first._explain_loss(1) is None
+    assert asked == [1, 31]
+    for transport in (neighbor, first):
+        with pytest.raises(RuntimeError, match=r"rank 20 is gone or stuck \(its process has ended\)"):
+            transport.begin([], [(transport.rank + 1, torch.empty(1))]).wait()
+    memory.close()
+
+
 def test_wrong_size_and_too_many_messages_are_detected() -> None:
     memory = SharedMemory(2)
     one, other = SharedMemoryTransport(memory, 0), SharedMemoryTransport(memory, 1)
