@@ -205,6 +205,7 @@ def test_sixteen_ranks_connect_quickly(fork: Callable[..., Ranks]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.sampled(0, slow=1)
+@pytest.mark.many_ranks
 @pytest.mark.parametrize("count", [132, 256])
 def test_many_ranks_connect_and_sum(fork: Callable[..., Ranks], count: int) -> None:
     """More ranks than gloo's mesh of sockets serves well; more open files than many shells allow."""
