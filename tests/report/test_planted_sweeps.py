@@ -17,6 +17,7 @@ from tests.report.planted import plant_sweep
 MARKDOWN_MARK = r"\*\*(0\.[3-8]\d*)[^|*]*\*\*(\\\*)?"
 LATEX_MARK = r"bf\{(0\.[3-8]\d*)[^&\n*]*(\*)?"
 TERMINAL_MARK = r"\x1b\[1;32m *(0\.[3-8]\d*)()"
+CHANCE = " seeds do not separate "
 
 
 def read_marks(text, pattern):
@@ -46,6 +47,11 @@ def check_tables(sweep, results):
     return expected
 
 
+def has_doubt(sentence):
+    """Whether a sentence doubts the lead over its rival."""
+    return ", but " in sentence or CHANCE in sentence
+
+
 def check_sentence(sweep, condition, sentence):
     """Returns the mean of the cell that a sentence calls the best."""
     claim, _, values = sentence.partition(": ")
@@ -53,36 +59,36 @@ def check_sentence(sweep, condition, sentence):
     mean = round(float(number) / (100 if percent else 1), 3)
     (rivals,) = (group for group in sweep.groups if sweep.list_winners(group)[0].mean == mean)
     winners = sweep.list_winners(rivals)
-    subject, verb, _ = re.split(" (leads|is level with) ", claim)
+    subject, verb, _ = re.split(" (leads|is level with|from) ", claim)
     names = [[value for value in cell.settings.values() if isinstance(value, str)] for cell in winners]
     assert any(all(name in f"{condition} {subject}" for name in own) for own in names), sentence
     if len(winners) > 1:
         assert "level with" in sentence, sentence
         return mean
-    assert verb == "leads"
+    assert verb == ("from" if CHANCE in subject else "leads"), sentence
     number = re.search(r" against (\d+\.\d+)", values)[1]
     rival_mean = round(float(number) / (100 if percent else 1), 3)
-    assert (", but " not in sentence) == sweep.is_clear(rivals, lambda _, cell: cell.mean == rival_mean), sentence
-    assert (not re.search(", but |is uncertain", sentence)) == sweep.is_clear(rivals), sentence
+    assert (not has_doubt(sentence)) == sweep.is_clear(rivals, lambda _, cell: cell.mean == rival_mean), sentence
+    assert (not has_doubt(sentence) and "is uncertain" not in sentence) == sweep.is_clear(rivals), sentence
     return mean
 
 
 def check_summary(finding, sentences):
     """The headline about all conditions agrees with the sentence about each."""
-    leads = {name: text for name, text in sentences.items() if " leads " in text and "level with" not in text}
-    if len(leads) < len(sentences):  # test_headline_law.py covers ties
+    if any("level with" in text for text in sentences.values()):  # test_headline_law.py covers ties
         return
-    winners = {re.split(" at its best| leads", text)[0] for text in leads.values()}
+    winners = {re.split(" at its best| leads | from ", text.split(CHANCE)[-1])[0] for text in sentences.values()}
     assert finding.startswith("The winner changes") == (len(winners) > 1), finding
     if len(winners) > 1:
         return
-    sure = [name for name, text in leads.items() if ", but " not in text]
+    sure = [name for name, text in sentences.items() if not has_doubt(text)]
     assert (", but " in finding) == (not sure), finding
-    assert ("lead is significant." in finding) == (len(sure) == len(leads)), finding
-    if 0 < len(sure) < len(leads):
+    assert ("lead is significant." in finding) == (len(sure) == len(sentences)), finding
+    if 0 < len(sure) < len(sentences):
         assert all(name in finding.partition("significant only")[2] for name in sure), finding
-    largest = max(float(re.search(r" by ([\d.]+)", text)[1]) for text in leads.values())
-    assert f"{largest:g}" in finding
+    if not any(CHANCE in text for text in sentences.values()):  # such a sentence states no lead
+        largest = max(float(re.search(r" by ([\d.]+)", text)[1]) for text in sentences.values())
+        assert f"{largest:g}" in finding
 
 
 def check_report(sweep, results, marks):
