@@ -88,7 +88,9 @@ class Seal:
 
     def remove_leftovers(self, *, was_cut_short: bool) -> None:
         """Removes each `TemporaryDirectory` of the trial. If it was cut short, also its locks and temporary files."""
-        for link in Path(self._leftovers).glob("*" if was_cut_short else f"*{_SCRATCH}"):
+        for link in Path(self._leftovers).glob("*"):
+            if not was_cut_short and link.suffix != _SCRATCH:
+                continue
             with suppress(OSError):
                 path = link.readlink()
                 if path.is_dir():
@@ -294,8 +296,8 @@ class _StandInFiles:
                 os.symlink(real, link)
 
     def undo_links(self) -> None:
-        """Removes the real links, which a repeat would make again. After a program, it may skip that setup instead."""
-        if not self.has_run_program:
+        """Removes the trial's real links, so that its repeat can make them again."""
+        if not self.has_run_program:  # otherwise, the repeat may find that program's output, and skip its setup
             for link in list(self._links):
                 with suppress(OSError):
                     os.remove(link)
