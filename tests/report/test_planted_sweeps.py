@@ -52,6 +52,14 @@ def has_doubt(sentence):
     return ", but " in sentence or CHANCE in sentence
 
 
+def read_lead(sentence):
+    """The lead that a sentence states, or else the difference of its two values."""
+    if stated := re.search(r" by ([\d.]+)", sentence):
+        return float(stated[1])
+    best, rival = re.search(r": (\d+\.\d+).* against (\d+\.\d+)", sentence).groups()
+    return abs(float(best) - float(rival))
+
+
 def check_sentence(sweep, condition, sentence):
     """Returns the mean of the cell that a sentence calls the best."""
     claim, _, values = sentence.partition(": ")
@@ -86,9 +94,8 @@ def check_summary(finding, sentences):
     assert ("lead is significant." in finding) == (len(sure) == len(sentences)), finding
     if 0 < len(sure) < len(sentences):
         assert all(name in finding.partition("significant only")[2] for name in sure), finding
-    if not any(CHANCE in text for text in sentences.values()):  # such a sentence states no lead
-        largest = max(float(re.search(r" by ([\d.]+)", text)[1]) for text in sentences.values())
-        assert f"{largest:g}" in finding
+    largest = max(map(read_lead, sentences.values()))
+    assert f"{largest:g}" in finding
 
 
 def check_report(sweep, results, marks):
