@@ -12,10 +12,10 @@ from gossipsim.results.files import INPUTS, RUN_RECORD, read_json, write_json
 from gossipsim.results.states import NEXT_STATES, RESULT_STATES, get_run_state
 from gossipsim.utils.processes import Process
 
-REVISION = 13
+REVISION = 14
 """The revision of new runs. A release that changes results raises it, and CHANGELOG.md says which runs are wrong."""
 
-PREVIOUS_REVISION = 12
+PREVIOUS_REVISION = 13
 """The revision of the last release. Its runs can be skipped or resumed, unlike earlier ones."""
 
 

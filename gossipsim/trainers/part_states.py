@@ -172,8 +172,7 @@ class UserParts:
                 lengths |= _find_lengths(part.name, _read_initial_values(part))
             saved = shared.get(entry, {})
             bound += saved.get("bound", ())
-            rows = saved["rows"] if "rows" in saved else _list_containers(parts, saved)
-            for name in rows:
+            for name in saved.get("rows", ()):
                 if hosted_then not in lengths.get(name, ()):
                     bound.append(name)
                     if len(self._nodes) in lengths.get(name, ()):
@@ -207,17 +206,6 @@ def list_omitted(shared: Tree) -> set[str]:
     for entry in (PARTS, HELD_PARTS):
         omitted.update(shared.get(entry, {}).get("omitted", ()))
     return omitted
-
-
-def _list_containers(parts: Sequence[PartState], saved: Tree) -> list[str]:
-    """The attributes that may have rows, in a checkpoint of 0.7.0, which has not noted their lengths."""
-    names = []
-    for part, state in zip(parts, saved.get("states", ()), strict=False):
-        attributes = state["states"] if part.follows_attributes else {}
-        for name, (_, content, _) in attributes.items():
-            if not isinstance(content, int | float | str | None):
-                names.append(f"{part.name}.{name}")
-    return names
 
 
 def _read_initial_values(part: PartState) -> object:

@@ -20,11 +20,10 @@ from gossipsim.experiments.execution.environment import digest_source
 from gossipsim.experiments.execution.experiment import Experiment
 from gossipsim.experiments.execution.jobs import Job
 from gossipsim.experiments.execution.options import Options
-from gossipsim.experiments.execution.stored_work import StoredWork, Work
+from gossipsim.experiments.execution.stored_work import StoredWork, Work, explain_unusable_revision
 from gossipsim.results.existing import compute_plan_key, read_configurations, read_run_directories
 from gossipsim.results.files import find_experiments, has_manifest, read_experiment_number
 from gossipsim.results.lock import UNFINISHED, is_locked
-from gossipsim.results.run_record import PREVIOUS_REVISION
 from gossipsim.spec.config import ConfigError, Plan, RunSpec
 from gossipsim.trainers.checkpoints import CheckpointFolder
 from gossipsim.utils.spelling import get_spelling, spell_option
@@ -196,7 +195,7 @@ def _suggest_results(runs: Sequence[RunSpec], experiments: Sequence[Path]) -> st
     for experiment in experiments:
         directories = read_run_directories(experiment)
         stored = filter(None, (Work.read(run, directories[run.key]) for run in runs if run.key in directories))
-        if count := sum(work.is_result and work.record.revision >= PREVIOUS_REVISION for work in stored):
+        if count := sum(work.is_result and not explain_unusable_revision(work.run, work.record) for work in stored):
             share = "all" if count == len(runs) else f"{count} of"
             resume = spell_option("resume", True)
             return f"{experiment} already has results of {share} these runs; to use them, add {resume}"

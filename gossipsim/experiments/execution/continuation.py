@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from gossipsim.experiments.builder.inputs import list_changed_values
 from gossipsim.experiments.builder.probe import depends_on_length, probe
 from gossipsim.experiments.execution.stored_work import (
+    EARLIER_REVISION,
     StoredWork,
     explain_mismatch,
     explain_missing_records,
@@ -27,7 +28,7 @@ from gossipsim.experiments.execution.stored_work import (
 )
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.results.files import read_json, replace_atomically
-from gossipsim.results.run_record import RunRecord
+from gossipsim.results.run_record import REVISION, RunRecord
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.spec.config import RunSpec
 from gossipsim.spec.config.trainer_options import read_cost_budget
@@ -96,6 +97,8 @@ class ShorterRuns:
 
 
 def _explain_refusal(run: RunSpec, shorter: StoredRun) -> str | None:
+    if shorter.revision < REVISION:  # the longer run would mix two revisions
+        return EARLIER_REVISION
     mismatch = explain_mismatch(run, shorter.directory, RunRecord.read_or_empty(shorter.directory))
     return mismatch or explain_missing_records(run, shorter.directory)
 

@@ -129,9 +129,8 @@ class Experiment:
             for stored in stored_cells[cell]:
                 if work := Work.read(replace(runs[0], seed=stored.seed, stage=stored.stage), stored.directory):
                     works.append(work)
-            previous = [work for work in works if work.record.revision == PREVIOUS_REVISION]
-            usable = {work.run.key for work in previous if not work.list_changed_files()}
-            is_covered = all(run.key in usable for run in runs)
+            previous = {work.run.key: work for work in works if work.record.revision == PREVIOUS_REVISION}
+            is_covered = all(run.key in previous and previous[run.key].is_usable() for run in runs)
             if self.restarts or not is_covered or any(work.record.revision >= REVISION for work in works):
                 renewed += [work for work in works if work.record.revision < REVISION]
         return renewed
@@ -198,7 +197,8 @@ class Experiment:
         of an earlier version of its code, which would keep the name of the method.
         """
         stale = {run.directory: why for run, why in self._assignment.outdated.items() if run.status != "missing"}
-        others = [run for run in self._assignment.others if run.status in RESULT_STATES and run.revision == REVISION]
+        finished = [run for run in self._assignment.others if run.status in RESULT_STATES]
+        others = [run for run in finished if run.revision in (PREVIOUS_REVISION, REVISION)]
         by_cell = {digest_cell(run.deciding): run for run in self.plan.runs} if others else {}
         for stored in others:
             run = by_cell.get(stored.cell)

@@ -54,6 +54,9 @@ LENGTH_PARAMS = ("steps", "epochs")
 EARLIER_REVISION = "it was trained by an earlier version of gossipsim"
 PARTIAL_CELL = f"{EARLIER_REVISION}, and its cell needs further runs"
 
+UNCHECKED_TRACES_REVISION = 13
+"""The revision in which `gs.minimize` used a trace without comparing it with the user's function."""
+
 
 @dataclass(frozen=True)
 class Work:
@@ -100,15 +103,27 @@ class Work:
 
     def explain_mismatch(self) -> str | None:
         """Why the work does not belong to the current run, although it has its key; None if it does."""
-        if self.record.revision == PREVIOUS_REVISION:  # its record has another form
-            return None
         return explain_mismatch(self.run, self.directory, self.record)
+
+    def is_usable(self) -> bool:
+        return not self.list_changed_files() and not self.explain_mismatch()
+
+
+def explain_unusable_revision(run: RunSpec, record: RunRecord) -> str | None:
+    """Why the revision of a stored run rules out its reuse; None if it does not."""
+    if record.revision > REVISION:
+        return "it was trained by a later version of gossipsim"
+    if record.revision < PREVIOUS_REVISION:
+        return EARLIER_REVISION
+    if record.revision == UNCHECKED_TRACES_REVISION and run.task["class"].endswith(".FunctionTask"):
+        return f"{EARLIER_REVISION}, which may have traced its functions wrongly"
+    return None
 
 
 def explain_mismatch(run: RunSpec, directory: Path, record: RunRecord) -> str | None:
-    """Why a stored run of any length has another revision or other inputs than a current one; None if it has not."""
-    if record.revision != REVISION:
-        return EARLIER_REVISION if record.revision < REVISION else "it was trained by a later version of gossipsim"
+    """Why a stored run of any length has an unusable revision or other inputs than a current one; None if not."""
+    if reason := explain_unusable_revision(run, record):
+        return reason
     for name, spec in run.metrics.items():  # `metrics` are not in the key
         if not all(path in str(record.metrics.get(name)) for path in find_object_paths(spec)):
             return f"it differs in the metric {name}"
@@ -179,7 +194,7 @@ class StoredWork:
         chosen = {}
         for run, works in listed.items():
             for work in works:
-                if work.record.revision == revision and not work.list_changed_files() and not work.explain_mismatch():
+                if work.record.revision == revision and work.is_usable():
                     chosen[run] = work
                     break
         return chosen

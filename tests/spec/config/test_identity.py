@@ -130,7 +130,7 @@ def test_single_number_has_one_identity_whatever_its_stride() -> None:
 
 
 def test_file_with_a_mixing_matrix_keeps_its_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The key has the digest of the matrix's graph. Version 0.7.0 has computed it, and its runs can be resumed."""
+    """The key has the digest of the matrix's graph. Version 0.8.0 has computed it, and its runs can be resumed."""
     monkeypatch.chdir(tmp_path)
     np.savetxt("W.csv", np.full((4, 4), 0.25), delimiter=",")
     (run,) = plan(config() | {"network": {"nodes": 4, "weights": "W.csv"}}).runs
