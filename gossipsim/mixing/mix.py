@@ -492,7 +492,7 @@ class Mix(MixState):
             nbytes = _count_bytes(X) + extra_bytes
             self.traffic.count(int(taking_part.sum()), nbytes)
             if self.clock is not None:
-                self.clock.to_server(taking_part, nbytes)
+                self.clock.to_server(taking_part, nbytes + self.buffer_bytes)
 
         if isinstance(combine, ServerCombiner):
             self.used.add("attack")
@@ -527,7 +527,7 @@ class Mix(MixState):
         if self.server_collective is None:  # after an all-reduce, every node has the server's state
             self.traffic.count(int(taking_part.sum()), nbytes)
             if self.clock is not None:
-                self.clock.from_server(taking_part, nbytes)
+                self.clock.from_server(taking_part, nbytes + self._take_buffer_bytes())
 
         # Usually every process has the server's state, and nothing needs to move.
         if self._server_rank is not None:

@@ -8,7 +8,8 @@ have the same W, the same traffic and the same clock without exchanging them. On
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any
@@ -105,6 +106,7 @@ class MixState:
         called: Contains "by", "by_each", "gather" and "aggregate" after a call of that operation, and "all-reduce"
             after `average` or `merge`.
         last_all_reduce: The participants, weights and algorithm of this round's latest `average` or `merge`.
+        buffer_bytes: The size of the averaged buffers, until a message of this round has taken their time.
         server_buffers: Moves the buffers of the model with the messages of a server. Its class is in the strategies.
         server_collective: The all-reduce that is charged instead of the messages to a server and back.
     """
@@ -127,6 +129,7 @@ class MixState:
     used: set[str] = field(default_factory=set, init=False)
     called: set[str] = field(default_factory=set, init=False)
     last_all_reduce: tuple[Mask, Weights | None, Collective | None] | None = field(default=None, init=False, repr=False)
+    buffer_bytes: int = field(default=0, init=False)
     server_buffers: Any = field(default=None, init=False, repr=False)
     server_collective: Collective | None = field(default=None, init=False)
     _rounds: dict[int, RoundState] = field(default_factory=dict, repr=False)  # by position in the period
@@ -279,6 +282,7 @@ class MixState:
         self.used.add("weights")
         self.exchanges += 1
         self.traffic.count(state.delivery.messages, nbytes)
+        nbytes += self._take_buffer_bytes()
         if self._uncharged is not None:
             self._uncharged.append((nbytes, departures))
         elif self.clock is not None:
@@ -300,7 +304,7 @@ class MixState:
         if self.clock is not None:
             pairs = sent.senders * self.nodes + sent.receivers
             arrives = np.isin(pairs, arrived.senders * self.nodes + arrived.receivers)
-            self.clock.deliver_with_drops(sent.senders, sent.receivers, nbytes, arrives)
+            self.clock.deliver_with_drops(sent.senders, sent.receivers, nbytes + self._take_buffer_bytes(), arrives)
 
     def charge_all_reduce(
         self, mask: Mask, nbytes: int, collective: Collective | None, departures: Seconds | None = None
@@ -308,7 +312,23 @@ class MixState:
         """Records an all-reduce of `nbytes` per node among the nodes in a mask (N,)."""
         self.traffic.count(rows_sent(collective, int(mask.sum())), nbytes)
         if self.clock is not None:
-            self.clock.meet(mask, nbytes, collective, departures)
+            self.clock.meet(mask, nbytes + self._take_buffer_bytes(), collective, departures)
+
+    def _take_buffer_bytes(self) -> int:
+        """The bytes that buffers add to the time of a message. Only the first message of a round carries them."""
+        nbytes = self.buffer_bytes
+        self.buffer_bytes = 0
+        return nbytes
+
+    @contextmanager
+    def without_clock(self) -> Iterator[None]:
+        """A context whose messages count as traffic, but take no simulated time."""
+        clock = self.clock
+        self.clock = None
+        try:
+            yield
+        finally:
+            self.clock = clock
 
     # Between rounds: deferred updates and checkpoints.
 

@@ -139,14 +139,24 @@ def test_absent_node_keeps_its_buffers(strategy):
 
 
 @pytest.mark.slow
-def test_buffers_travel_uncompressed_and_take_time():
-    links = gs.network.Links(latency=0.5)
+def test_buffers_travel_uncompressed_and_take_the_time_of_their_bytes():
+    links = gs.network.Links(latency=0.5, bandwidth=1e4)
     local, averaged = train(average_buffers=gs.sweep(False, True), compression="Sign", links=links, steps=1).runs
     assert averaged.last["bytes_sent"] - local.last["bytes_sent"] == 8 * STATISTICS_BYTES
-    assert (local.last["sim_time"], averaged.last["sim_time"]) == (0.5, 1.0)
+    assert averaged.last["sim_time"] - local.last["sim_time"] == pytest.approx(STATISTICS_BYTES / 1e4)
     assert np.array_equal(local.parameters(), averaged.parameters())
     variances = torch.stack([local.model(node)[2].running_var for node in range(NODES)])
     torch.testing.assert_close(averaged.model(0)[2].running_var, RING[0] @ variances, rtol=0, atol=1e-15)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("strategy", ["DPSGD", "GradientTracking", "AllReduce", Alternating])
+def test_buffers_add_no_latency_and_no_wait_for_stragglers(strategy):
+    compute = gs.network.Stragglers(0.1, nodes=[0], slowdown=3.0)
+    links = gs.network.Links(compute=compute, latency=gs.network.LogNormal(0.2, 0.5))
+    local, averaged = train(strategy=strategy, average_buffers=gs.sweep(False, True), links=links).runs
+    assert averaged.last["sim_time"] == local.last["sim_time"]
+    assert averaged.last["bytes_sent"] > local.last["bytes_sent"]
 
 
 @pytest.mark.sampled(0, slow=1)

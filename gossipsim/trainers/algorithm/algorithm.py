@@ -230,17 +230,14 @@ class Algorithm:
             for _ in range(local_steps):
                 clock.work(everyone)
             if claims.over == "graph":
-                for _ in range(claims.sends):
+                clock.exchange(self.network.matrix(round_), message // claims.sends + buffer_bytes)
+                for _ in range(claims.sends - 1):
                     clock.exchange(self.network.matrix(round_), message // claims.sends)
             elif message != answer or (claims.over == "server" and claims.collective is None):
-                clock.to_server(everyone, message)
-                clock.from_server(everyone, answer)
+                clock.to_server(everyone, message + buffer_bytes)
+                clock.from_server(everyone, answer + buffer_bytes)
             elif claims.over != "none":
-                clock.meet(everyone, message, claims.collective)
-            if buffer_bytes and self.uses_graph:
-                clock.exchange(self.network.matrix(round_), buffer_bytes)
-            elif buffer_bytes:
-                clock.meet(everyone, buffer_bytes, self._buffer_collective)
+                clock.meet(everyone, message + buffer_bytes, claims.collective)
         return clock.now / rounds
 
     def describe_network(self) -> dict[str, Any]:

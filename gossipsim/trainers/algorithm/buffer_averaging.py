@@ -4,7 +4,8 @@
     B <- mean of the b_i    after an all-reduce, with its participants, weights and algorithm
 
 The operations that the round has called decide, so a strategy needs no code for this. Only floating-point buffers that
-training changes are sent, uncompressed and in their own type. One node: nothing happens.
+training changes are sent, uncompressed and in their own type. In simulated time, they are part of the round's first
+message, so they add no latency. One node: nothing happens.
 """
 
 from __future__ import annotations
@@ -63,6 +64,12 @@ class BufferAveraging:
         self._mix = mix
         self._strategy_name = strategy_name
         self._groups = group_float_buffers(nodes.template, nodes.shared_buffers)
+        self._nbytes = sum(dtype.itemsize * sum(sizes.values()) for dtype, sizes in self._groups.items())
+
+    def begin_round(self, used: Set[str]) -> None:
+        """Adds the size of the buffers to the round's message. `used` has the operations of the run so far."""
+        if find_operation_obstacle(self._strategy_name, used) is None:
+            self._mix.buffer_bytes = self._nbytes
 
     def end_round(self, used: Set[str], *, has_exchanged: bool) -> None:
         """Averages the buffers if the round has communicated. `used` has the operations of the run so far. Collective.
@@ -70,6 +77,7 @@ class BufferAveraging:
         Raises:
             CannotAverageBuffers: The round has combined its messages by something other than an average.
         """
+        self._mix.buffer_bytes = 0
         if not self._groups:
             return
         obstacle = self._find_obstacle(used, has_exchanged=has_exchanged)
@@ -96,13 +104,14 @@ class BufferAveraging:
         B = nodes.X.new_zeros(len(nodes), sum(widths), dtype=dtype)
         for k, buffers in enumerate(by_node):
             B[k] = read_row(buffers, widths)
-        averaged = self._mix_rows(B)
+        with self._mix.without_clock():  # the round's message has taken their time
+            averaged = self._mix_rows(B)
         averaged = torch.where(averaged.isfinite(), averaged, B)  # a running minimum starts at infinity
         for k, buffers in enumerate(by_node):
             fill_buffers(buffers, widths, averaged[k])
 
     def _mix_rows(self, B: torch.Tensor) -> torch.Tensor:
-        """The averaged rows (n, b). Their messages count in traffic and simulated time."""
+        """The averaged rows (n, b)."""
         mix = self._mix
         if mix.last_all_reduce is None:
             # Unlike W B, this keeps a counter exact on which neighbors agree. A finished message is not compressed.

@@ -119,6 +119,8 @@ class RoundRunner:
         nodes.step_clock.begin_round(mix.round)
         earlier_exchanges = mix.exchanges
         mix.last_all_reduce = None
+        if self._buffer_averaging is not None:
+            self._buffer_averaging.begin_round(mix.called.union(self.used_earlier or ()))
 
         # Strategies need no code for absent nodes: whatever they write to the rows of these nodes is undone.
         if mix.complete:
