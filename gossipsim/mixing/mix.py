@@ -386,6 +386,8 @@ class Mix(MixState):
                 exchange that has been counted. Default: one row to every neighbor, in traffic and time, as in `mix(X)`.
         """
         self.called.add("by")
+        if self.products is not None:
+            self.products.append((M, messages))
         return self._begin_by(M, X, messages).finish()
 
     def by_each(self, matrices: Sequence[Matrix], rows: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:

@@ -29,6 +29,9 @@ from gossipsim.network.clock import Ids, Seconds, rows_sent
 from gossipsim.utils.streams import draws
 from gossipsim.world import World
 
+Products = list[tuple[Matrix, int | None]]
+"""The arguments `M` and `messages` of calls of `mix.by`."""
+
 
 @dataclass
 class Traffic:
@@ -107,6 +110,7 @@ class MixState:
             after `average` or `merge`.
         last_all_reduce: The participants, weights and algorithm of this round's latest `average` or `merge`.
         buffer_bytes: The size of the averaged buffers, until a message of this round has taken their time.
+        products: This round's calls of `by`, if the buffers follow them. Otherwise None.
         server_buffers: Moves the buffers of the model with the messages of a server. Its class is in the strategies.
         server_collective: The all-reduce that is charged instead of the messages to a server and back.
     """
@@ -130,6 +134,7 @@ class MixState:
     called: set[str] = field(default_factory=set, init=False)
     last_all_reduce: tuple[Mask, Weights | None, Collective | None] | None = field(default=None, init=False, repr=False)
     buffer_bytes: int = field(default=0, init=False)
+    products: Products | None = field(default=None, init=False, repr=False)
     server_buffers: Any = field(default=None, init=False, repr=False)
     server_collective: Collective | None = field(default=None, init=False)
     _rounds: dict[int, RoundState] = field(default_factory=dict, repr=False)  # by position in the period

@@ -14,17 +14,7 @@ from gossipsim.utils.containers import get_nested
 
 _BATCH_NORM_BUFFERS = ("running_mean", "running_var", "num_batches_tracked")
 
-_STRATEGIES_WITH_OWN_WEIGHTS = (
-    "ADPSGD",
-    "ClippedGossip",
-    "PushDIGing",
-    "PushSum",
-    "RandomParticipation",
-    "RelaySGD",
-    "RobustGossip",
-    "StaleGossip",
-    "Teleportation",
-)
+_STRATEGIES_WITH_OWN_WEIGHTS = ("ClippedGossip", "RelaySGD", "RobustGossip", "StaleGossip", "Teleportation")
 """The strategies of 0.4.0 that refuse `average_buffers`. Later runs store whether they would."""
 
 

@@ -96,7 +96,7 @@ def draw_events(nodes: Nodes, mix: Mix) -> Iterator[Event]:
         neighbors = neighbors[neighbors != i]
         j = int(neighbors[np.argmin(numbers[neighbors])]) if len(neighbors) else i
         if clock is not None and i != j:
-            clock.swap(i, j, row_bytes(nodes.X))
+            clock.swap(i, j, row_bytes(nodes.X) + mix.buffer_bytes)
         if clock is not None and clock.computes:
             clock.begin(i)
         yield i, j

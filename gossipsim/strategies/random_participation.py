@@ -67,7 +67,7 @@ class RandomParticipation:
         sent = among(mix.network.matrix(mix.round), awake)
         nodes.X[:] = mix.by(W, nodes.X, messages=messages(sent))
         if mix.clock is not None:
-            mix.clock.exchange_with_drops(W, sent, row_bytes(nodes.X), None)
+            mix.clock.exchange_with_drops(W, sent, row_bytes(nodes.X) + mix.buffer_bytes, None)
 
     def _draw_awake_nodes(self, nodes: Nodes, mix: Mix) -> Mask:
         """Boolean mask (N,) of the online nodes that take part."""

@@ -27,7 +27,7 @@ from gossipsim.results.run_record import RunRecord
 from gossipsim.spec.build import Spec
 from gossipsim.spec.config.runs import strip_names, to_canonical_json
 from gossipsim.trainers.active_run import ActiveRun
-from gossipsim.trainers.algorithm.buffer_averaging import find_operation_obstacle, group_float_buffers
+from gossipsim.trainers.algorithm.buffer_averaging import find_operation_obstacle, group_float_buffers, runs_push_sum
 from gossipsim.trainers.algorithm.feasibility import ENDS_OUTSIDE, has_infeasible_node
 from gossipsim.trainers.algorithm.rounds import UNCOUNTED_MEAN
 from gossipsim.trainers.algorithm.unused import warn_unused_settings
@@ -185,9 +185,10 @@ class ResultWriter:
             return False
         if algorithm.find_buffer_obstacle(is_private=run.trainer.privacy is not None):
             return False
-        if find_operation_obstacle(algorithm.name, used):
+        if find_operation_obstacle(run.loop.runner.strategy, used):
             return False
-        if algorithm.uses_graph and "all-reduce" not in used:  # the user's own push-sum may have no claims
+        follows_graph = algorithm.uses_graph and "all-reduce" not in used and not runs_push_sum(algorithm.strategy)
+        if follows_graph:  # the user's own push-sum may have no claims
             row_sums = algorithm.network.matrix(0).sum(axis=1)
             if abs(row_sums - 1).max() > ROW_SUM_TOLERANCE:
                 return False

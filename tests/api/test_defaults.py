@@ -320,7 +320,6 @@ def test_statistics_are_averaged_and_charged(capsys):
     "options",
     [
         {"personal": ["0.*"]},
-        {"strategy": "PushSum"},
         {"strategy": "LocalOnly"},
         {"strategy": gs.strategies.RobustGossip("median")},
         {"byzantine": {"nodes": [0], "attack": "sign_flip"}},

@@ -25,6 +25,7 @@ NODES = 4
 RING = torch.tensor([[1, 1, 0, 1], [1, 1, 1, 0], [0, 1, 1, 1], [1, 0, 1, 1]], dtype=torch.float64) / 3
 MEAN = torch.full((NODES, NODES), 1 / NODES, dtype=torch.float64)
 COLUMN_STOCHASTIC = np.outer([0.1, 0.2, 0.3, 0.4], np.ones(NODES))
+DIRECTED = np.array([[2, 0, 0, 3], [2, 3, 0, 0], [2, 3, 3, 0], [0, 0, 3, 3]]) / 6
 STATISTICS_BYTES = 2 * 3 * 8  # three means and three variances, without the counter
 INPUTS = torch.randn(24, 64, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 LABELS = torch.arange(24) % 10
@@ -79,6 +80,58 @@ class GathersLate(Alternating):
 
 class AcceptsAnyWeights(Alternating):
     claims = gs.strategies.Claims(needs=frozenset())
+
+
+class OwnPushSum(gs.strategies.PushSum):
+    def round(self, nodes, mix):
+        super().round(nodes, mix)
+
+
+class OwnMeetings(gs.strategies.ADPSGD):
+    def round(self, nodes, mix):
+        super().round(nodes, mix)
+
+
+class Copying(nn.Module):
+    """Its buffer starts as its parameter, and steps hardly change either. So both must be averaged alike."""
+
+    def __init__(self, start=0.0):
+        super().__init__()
+        self.weight = nn.Parameter(torch.full((1,), start))
+        self.register_buffer("copy", torch.full((1,), start))
+        self.register_buffer("count", torch.zeros(()))
+
+    def forward(self, x):
+        if self.training:
+            self.copy += 1e-9  # only buffers that training changes are sent
+            self.count += 1
+        return x[:, :10] + 0 * self.weight
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("links", [None, gs.network.Links(drop=0.3)], ids=["reliable", "drops"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"strategy": "PushSum", "mixing": DIRECTED},
+        {"strategy": "PushDIGing", "mixing": DIRECTED},
+        {"strategy": "ADPSGD"},
+        {"strategy": gs.strategies.RandomParticipation(0.7)},
+    ],
+    ids=["PushSum", "PushDIGing", "ADPSGD", "RandomParticipation"],
+)
+def test_buffers_follow_the_parameters_by_default(options, links):
+    starts = gs.per_node([Copying(float(node**2)).double() for node in range(NODES)])
+    options = options | {"initial": starts, "links": links, "steps": 4, "ignore_warnings": ["initial-weights"]}
+    (run,) = train(Copying, average_buffers=None, **options).runs
+    (local,) = train(Copying, average_buffers=False, **options).runs
+    models = [run.model(node) for node in range(NODES)]
+    assert [model.copy.item() for model in models] == pytest.approx([model.weight.item() for model in models])
+    assert 0 < models[0].copy < 9
+    assert run.summary["buffer_averaging"] == "on"
+    assert run.last["bytes_sent"] > local.last["bytes_sent"]
+    if options["strategy"] == "PushSum":
+        assert [model.count for model in models] == [4] * NODES
 
 
 @torch.no_grad()
@@ -150,7 +203,7 @@ def test_buffers_travel_uncompressed_and_take_the_time_of_their_bytes():
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("strategy", ["DPSGD", "GradientTracking", "AllReduce", Alternating])
+@pytest.mark.parametrize("strategy", ["DPSGD", "GradientTracking", "AllReduce", "PushSum", "ADPSGD", Alternating])
 def test_buffers_add_no_latency_and_no_wait_for_stragglers(strategy):
     compute = gs.network.Stragglers(0.1, nodes=[0], slowdown=3.0)
     links = gs.network.Links(compute=compute, latency=gs.network.LogNormal(0.2, 0.5))
@@ -160,7 +213,7 @@ def test_buffers_add_no_latency_and_no_wait_for_stragglers(strategy):
 
 
 @pytest.mark.sampled(0, slow=1)
-@pytest.mark.parametrize("strategy", ["LocalThenGossip", spec("AllReduce", collective="ring")])
+@pytest.mark.parametrize("strategy", ["LocalThenGossip", "PushSum", spec("AllReduce", collective="ring")])
 def test_forecasts_include_the_buffers(strategy):
     content = configure(strategy, links=spec("gossipsim.network.Links", latency=0.5, uplink=1e3))
     last = gs.run(content).runs[0].last
@@ -226,9 +279,9 @@ def test_false_keeps_the_key():
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"strategy": "PushSum"}, "push-sum"),
+        ({"strategy": OwnPushSum}, "push-sum"),
         ({"byzantine": {"nodes": [1], "attack": "sign_flip"}}, "Byzantine"),
-        ({"strategy": "ADPSGD"}, r"mix\.by\)"),
+        ({"strategy": OwnMeetings}, r"mix\.by\)"),
         ({"strategy": "StaleGossip"}, "mix.by_each"),
         ({"strategy": "ClippedGossip"}, "mix.aggregate"),
         ({"strategy": GathersLate, "steps": 30}, "mix.gather"),
@@ -255,13 +308,13 @@ def test_layout(transport, tmp_path, monkeypatch):
     if transport == "gloo":
         monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
         monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    grid = {"strategy": ["LocalThenGossip", "GradientTracking", "AllReduce"]}
-    assert len(check_layout(configure(links=LOSSY) | {"grid": grid}, 3, tmp_path)) == 3
+    grid = {"strategy": ["LocalThenGossip", "GradientTracking", "AllReduce", "PushSum", "ADPSGD"]}
+    assert len(check_layout(configure(links=LOSSY) | {"grid": grid}, 3, tmp_path)) == 5
 
 
 @pytest.mark.slow
 @pytest.mark.sampled(0, slow=1)
-@pytest.mark.parametrize("strategy", ["GradientTracking", "AllReduce", f"{__name__}.Alternating"])
+@pytest.mark.parametrize("strategy", ["GradientTracking", "AllReduce", "PushSum", "ADPSGD", f"{__name__}.Alternating"])
 def test_resume(strategy):
     assert testing.resume(configure(strategy, links=LOSSY), hosted=((2, "loop"), (1, "loop"), (1, "loop"))) == 4
 

@@ -20,7 +20,7 @@ from gossipsim.spec.config.models import DEFAULT_TOPOLOGY, DEFAULT_WEIGHTS
 from gossipsim.spec.formulas import has_formulas
 from gossipsim.strategies import SCAFFOLD, AllReduce, Claims, DiLoCo, FedAvg, Scaffnew, Strategy, StreamingDiLoCo
 from gossipsim.strategies.round_lengths import predict_round_steps, rounds_of_run, steps_per_round
-from gossipsim.trainers.algorithm.buffer_averaging import BY_DEFAULT
+from gossipsim.trainers.algorithm.buffer_averaging import BY_DEFAULT, averages_by_own_matrices, runs_push_sum
 from gossipsim.trainers.algorithm.optimizers import OptimizerFacts
 from gossipsim.trainers.algorithm.rounds import RoundRunner, connect
 
@@ -91,8 +91,9 @@ class Algorithm:
         if self.byzantine is not None:
             return "attacks and defenses do not cover buffers, so their average would trust the Byzantine nodes"
         needs = self.claims.needs
-        if "column_stochastic" in needs and not needs & {"row_stochastic", "doubly_stochastic"}:
-            return f"{type(self.strategy).__name__} corrects its sums with push-sum weights, which buffers do not have"
+        corrects_sums = "column_stochastic" in needs and not needs & {"row_stochastic", "doubly_stochastic"}
+        if corrects_sums and not runs_push_sum(self.strategy):
+            return f"{type(self.strategy).__name__} has push-sum weights of its own, which buffers cannot follow"
         return None
 
     @property
@@ -175,6 +176,8 @@ class Algorithm:
         if not self.averages_buffers:
             return 0
         messages = edges if self.uses_graph else rows_sent(self._buffer_collective, self.nodes)
+        if averages_by_own_matrices(self.strategy):
+            messages = self.claims.messages_per_exchange(self.nodes, edges)
         return messages * optimizer.averaged_buffer_bytes
 
     def compute_costs(self, optimizer: OptimizerFacts) -> dict[str, Any]:

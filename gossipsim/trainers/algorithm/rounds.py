@@ -102,7 +102,7 @@ class RoundRunner:
         # After `init`, which has set the personal buffers aside.
         self._buffer_averaging = None
         if averages_buffers:
-            self._buffer_averaging = BufferAveraging(nodes, mix, self.name, is_required=requires_buffers)
+            self._buffer_averaging = BufferAveraging(nodes, mix, self.strategy, is_required=requires_buffers)
 
     def _seed_draws(self, round_: int) -> AbstractContextManager[None]:
         return self.draws.seed(self.nodes, round_) if self._seeds_draws else nullcontext()

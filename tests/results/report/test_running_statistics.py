@@ -88,7 +88,7 @@ def test_local_statistics_are_named_if_the_nodes_lead():
         ({}, False, False),
         ({"average_buffers": False}, True, True),
         ({"strategy": "AllReduce", "average_buffers": False}, True, True),
-        ({"strategy": "PushSum"}, True, False),
+        ({"strategy": "PushSum"}, False, False),
         ({"strategy": "StaleGossip"}, True, False),
         ({"strategy": "LocalOnly"}, False, False),
         ({"strategy": gs.sweep("FedAvg", "LocalThenGossip"), "average_buffers": True}, False, False),
