@@ -373,7 +373,8 @@ class FunctionProblem:
 
     def _adapt(self, name: str, function: Any, trial: Callable[..., object] | None = None) -> Any:
         """The function itself or its form for numpy, whichever passes a trial first. Default: a call with x0."""
-        if not may_call(function):
+        # An objective with effects is not called here, and the function may need what it has stored.
+        if not (self.has_pure_objectives and may_call(function)):
             return self._leave_untried(function)
         forms = _list_forms(function, prefers_numpy=self._prefers_numpy)
         return _try_function(name, trial or (lambda form: form(self.x0.clone())), forms)

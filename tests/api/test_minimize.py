@@ -330,3 +330,20 @@ def test_example_has_the_same_bytes_under_torchrun(tmp_path) -> None:
         assert (folder / "constrained.png").stat().st_size > 10_000
     assert len(fingerprints[0]) == 5
     assert fingerprints[0] == fingerprints[1]
+
+
+@pytest.mark.slow
+def test_a_gradient_and_a_metric_may_read_what_the_objective_has_stored():
+    class Cost:
+        def value(self, x):
+            self.residual = x - 3
+            return np.sum(self.residual**2) / 2
+
+        def gradient(self, x):
+            return self.residual
+
+    cost = Cost()
+    metrics = {"largest": lambda x: np.abs(cost.residual).max()}
+    (run,) = gs.minimize(cost.value, np.zeros(2), grad=cost.gradient, metrics=metrics, lr=0.5, steps=4).runs
+    np.testing.assert_allclose(run.parameters(), 3 * (1 - 0.5**4))
+    assert run.last["largest"] == pytest.approx(3 * 0.5**4)
