@@ -26,10 +26,16 @@ class UnsupportedUse(ValueError):
 
 
 def list_linear_layers(model: nn.Module) -> list[nn.Linear]:
-    """The trained layers, in the order of a row. It is empty unless all are linear, and have their own parameters."""
+    """The trained layers, in the order of a row.
+
+    Raises:
+        UnsupportedUse: One of them is not linear, or shares a parameter.
+    """
     layers = [module for module in model.modules() if type(module) is nn.Linear and module.weight.requires_grad]
     owned = [id(p) for layer in layers for p in layer.parameters()]
-    return layers if owned == [id(p) for p in list_trainable_parameters(model)] else []
+    if owned != [id(p) for p in list_trainable_parameters(model)]:
+        raise UnsupportedUse
+    return layers
 
 
 class LayerTerms(NamedTuple):

@@ -19,15 +19,23 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call, grad_and_value, vmap
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from gossipsim.engines.base import EngineContext
-from gossipsim.engines.ghost_clipping import differentiate_layers, list_linear_layers, sum_clipped_gradients
+from gossipsim.engines.clipping import (
+    ClippedSum,
+    Shortcut,
+    clip_by_layers,
+    clip_rows,
+    clip_vectorized,
+    matches_plain_loop,
+)
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import SECRET, read_attributes
 from gossipsim.engines.privacy import Privacy
+from gossipsim.engines.trials import build_trial_batch, choose_trial_loss
+from gossipsim.spec.introspection.structure import list_backward_hooks
 from gossipsim.utils.trees import Tree
 
 MAX_CHUNK_ENTRIES = 1 << 22
@@ -125,6 +133,7 @@ class PrivateLoopEngine(LoopEngine):
         self._max_rate = max(self._spent[:, 0].tolist(), default=0.0)
         self._has_seen_samples = [False] * len(context.ids)
         self._allows_ghost_clipping = [True] * len(context.ids)  # by node and in checkpoints, since a try draws numbers
+        self._matches: dict[Shortcut, bool] = {}  # whether each has matched the plain loop
         self._purpose = "privacy" if privacy.seeded else SECRET
         for k in range(len(context.ids)):  # so that a checkpoint also has the streams of nodes that have not drawn yet
             context.streams.of(self._purpose, k)
@@ -180,65 +189,57 @@ class PrivateLoopEngine(LoopEngine):
         if len(samples):
             super()._record_loss(k, loss / len(samples))
 
-    def _sum_clipped(self, k: int, samples: Tensor) -> Iterator[tuple[Tensor, float]]:
-        """For parts of the samples, the sum (d,) of their clipped gradients, and the sum of their finite losses."""
-        if self._may_vectorize and self._allows_ghost_clipping[k] and (result := self._clip_by_layers(k, samples)):
-            yield result
-            return
+    def _sum_clipped(self, k: int, samples: Tensor) -> Iterator[ClippedSum]:
+        """The sums for parts of the samples."""
+        may_vectorize = self._may_vectorize(k)
+        if may_vectorize and self._allows_ghost_clipping[k]:
+            if result := self._try_shortcut(clip_by_layers, k, samples):
+                yield result
+                return
+            self._allows_ghost_clipping[k] = False
         for chunk in torch.split(samples, max(1, MAX_CHUNK_ENTRIES // self._context.layout.d)):
-            for G, losses in self._compute_vectorized(k, chunk) or self._compute_sequentially(k, chunk):
-                norms = torch.linalg.vector_norm(G, dim=1, keepdim=True)
-                factors = (self._privacy.max_grad_norm / norms).clamp(max=1)
-                yield (G * factors).masked_fill_(~norms.isfinite(), 0).sum(0), losses
+            if may_vectorize and (result := self._try_shortcut(clip_vectorized, k, chunk)):
+                yield result
+            else:
+                yield from self._clip_sequentially(k, chunk)
 
-    @property
-    def _may_vectorize(self) -> bool:
+    def _may_vectorize(self, k: int) -> bool:
         context = self._context
         if context.regularizer is not None or context.noise is not None or context.augment.custom or self._tasks:
             return False
-        return not context.recipe.has_loaders  # stored runs have the last bits of one sample after the other
+        if context.recipe.has_loaders:  # stored runs have the last bits of one sample after the other
+            return False
+        # The shortcuts bypass these hooks. A comparison misses those that are added later, or that act later.
+        return not any(map(list_backward_hooks, self._nodes[k].model.modules()))
 
-    def _clip_by_layers(self, k: int, samples: Tensor) -> tuple[Tensor, float] | None:
-        """The result of ghost clipping; None if the model does not allow it."""
-        context, model = self._context, self._nodes[k].model
-        if not (layers := list_linear_layers(model)):
+    def _try_shortcut(self, shortcut: Shortcut, k: int, samples: Tensor) -> ClippedSum | None:
+        """The result of a shortcut; None if it fails, or has not matched the plain loop."""
+        context = self._context
+        if shortcut not in self._matches:
+            self._matches[shortcut] = self._compare_with_loop(shortcut)
+        if not self._matches[shortcut]:
             return None
-
-        def compute_loss(x: Tensor, y: Tensor) -> Tensor:
-            return context.loss_fn(model(x), y)
-
+        arguments = self._nodes[k].model, context.loss_fn, *context.load_batch(samples, k), self._privacy.max_grad_norm
         try:
-            terms, losses = self._call_as_node(
-                k, differentiate_layers, layers, compute_loss, *context.load_batch(samples, k)
-            )
-        except (RuntimeError, ValueError, TypeError):  # other errors are raised again one by one
-            self._allows_ghost_clipping[k] = False
+            result: ClippedSum = self._call_as_node(k, shortcut, *arguments)
+        except (RuntimeError, ValueError, TypeError):  # the loop over the samples raises those that are bugs
             return None
-        return sum_clipped_gradients(terms, self._privacy.max_grad_norm), float(losses.nan_to_num(0.0, 0.0, 0.0).sum())
+        return result
 
-    def _compute_vectorized(self, k: int, index: Tensor) -> list[tuple[Tensor, float]]:
-        """The gradients (samples, d) with the sum of their finite losses; empty if they cannot be vectorized."""
-        context, model = self._context, self._nodes[k].model
-        if not self._may_vectorize:
-            return []
+    def _compare_with_loop(self, shortcut: Shortcut) -> bool:
+        """Uses the model of node 0 and the first training samples, so all processes get the same answer."""
+        context = self._context
+        model = context.recipe.initial_model(0, context.X.device)
+        batch = build_trial_batch(context.recipe, context.task, context.train)
+        with KeepClassWeights():
+            return matches_plain_loop(shortcut, model, choose_trial_loss(context.recipe, context.task), *batch)
 
-        def loss(parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
-            sample_loss: Tensor = context.loss_fn(functional_call(model, parameters, (x[None],)), y[None])
-            return sample_loss
-
-        weights = {name: p.detach() for name, p in model.named_parameters() if p.requires_grad}
-        per_sample = vmap(grad_and_value(loss), (None, 0, 0), randomness="different")
-        try:
-            gradients, losses = self._call_as_node(k, per_sample, weights, *context.load_batch(index, k))
-        except (RuntimeError, ValueError, TypeError):  # other errors are raised again one by one
-            return []
-        G = torch.cat([g.reshape(len(index), -1) for g in gradients.values()], dim=1)
-        return [(G, float(losses.nan_to_num(0.0, 0.0, 0.0).sum()))]
-
-    def _compute_sequentially(self, k: int, index: Tensor) -> Iterator[tuple[Tensor, float]]:
+    def _clip_sequentially(self, k: int, index: Tensor) -> Iterator[ClippedSum]:
         node = self._nodes[k]
         for sample in torch.split(index, 1):
-            node.batch, gradient = self._context.load_batch(sample, k), torch.empty_like(self._context.X[k])
+            node.batch = self._context.load_batch(sample, k)
+            gradient = torch.empty_like(self._context.X[k])
             super()._write_gradient(k, gradient)
             assert node.loss is not None
-            yield gradient[None], node.loss if math.isfinite(node.loss) else 0.0
+            loss = node.loss if math.isfinite(node.loss) else 0.0
+            yield ClippedSum(clip_rows(gradient[None], self._privacy.max_grad_norm), loss)

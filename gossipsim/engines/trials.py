@@ -22,6 +22,7 @@ from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig, Streams
 from gossipsim.engines.stacked.engine import StackedEngine, predict_batch_sizes
 from gossipsim.engines.support import Refusal, Unstackable
+from gossipsim.engines.tolerances import GRADIENT_TOLERANCE, RELU_TOLERANCE
 from gossipsim.spec.introspection.structure import describe_structure
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, seeded
@@ -31,12 +32,6 @@ from gossipsim.world.gpus import read_synced_clock
 
 TRIAL_SAMPLES = 6
 """Number of training samples in the comparison."""
-
-GRADIENT_TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-10}
-"""Allowed difference relative to the norm of the gradient. Another loss or model would differ by far more."""
-
-RELU_TOLERANCE = 1e-2
-"""Allowed relative difference for deep networks with other kernels, where rounding flips single ReLUs."""
 
 TRIAL_NODES, TRIAL_NODES_ON_GPU, COMPARED_NODES = 64, 4, 6
 """Number of nodes in a trial of stacked nodes, and of those that are compared with the loop."""

@@ -17,6 +17,7 @@ from torch.nn import functional
 
 from gossipsim.data.sparse import SparseRows
 from gossipsim.tasks.task import Optimum, Project, minimize_projected, split_by_parameter
+from gossipsim.utils.functional import call_with_parameters
 from gossipsim.utils.streams import generator
 from gossipsim.utils.svd import compute_svd
 
@@ -43,7 +44,7 @@ def detect_readout(model: nn.Module, input_shape: tuple[int, ...]) -> Readout | 
     training = model.training
     try:
         with torch.no_grad():
-            output = torch.func.functional_call(model.eval(), split_by_parameter(x, params), (inputs,))
+            output = call_with_parameters(model.eval(), split_by_parameter(x, params).values(), inputs)
     finally:
         model.train(training)
     outputs, columns = 1 if output.dim() == 1 else output.shape[1], math.prod(input_shape)

@@ -35,6 +35,7 @@ The process
     debugger        pdb during a call
 
 Imports
+    functional      calls a model with other values of its parameters
     import_path     makes the user's modules importable
     lazy_exports    packages that import on demand
     trials          the gate for calls of the user's code by checks

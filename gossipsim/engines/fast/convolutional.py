@@ -24,8 +24,8 @@ from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.support import Refusal
+from gossipsim.engines.tolerances import RELU_TOLERANCE
 from gossipsim.engines.trials import (
-    RELU_TOLERANCE,
     build_trial_batch,
     choose_trial_loss,
     iter_trial_models,
