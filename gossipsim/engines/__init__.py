@@ -17,13 +17,14 @@ The plain PyTorch step
     read_ahead       the workers of DataLoaders
     functions        one function per node
     private_loop     the gradients of DP-SGD
-    ghost_clipping   their clipped sum for linear layers
+    clipping         shortcuts to their clipped sum
+    ghost_clipping   the shortcut for linear layers
     privacy          its settings and its accountant
     rehearsal        no gradients, for rehearsals
 
 Shortcuts
     joint_steps      the loop, with one step of the optimizer for all nodes
-    tracing          the torch functions of many nodes in one call
+    tracing/         the torch functions of many nodes in one call
     stacked/         many nodes in one forward and backward pass
     closed/          linear models in closed form
     fast/            neural networks in machine code
@@ -36,6 +37,7 @@ The choice of an engine
     task_edits       the same for losses, regularizers and metrics
     digests          the digests that both compare
     trials           compares an engine with PyTorch
+    tolerances       the differences that count as rounding
     selection        asks them in order
     supervisor       continues in the loop if something unsupported appears
 

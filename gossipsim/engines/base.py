@@ -31,6 +31,7 @@ from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import LATE_DRAWS, Node, NodeConfig, Streams
 from gossipsim.engines.queries import Query
 from gossipsim.engines.reading import BatchReader
+from gossipsim.engines.tracing.watch import TraceWatch
 from gossipsim.utils.streams import NonTorchRngs, draw_seed, redirect_all_rngs
 from gossipsim.utils.trees import Tree
 
@@ -207,6 +208,9 @@ class Engine(ABC):
         """Whether the nodes agree on all the state that the engine stores only once."""
         return True
 
+    def compare_traces(self) -> None:  # noqa: B027  most engines have nothing to do
+        """Compares traced functions with direct calls at the rows, and notes a mismatch in the `trace_watch`."""
+
     def separate_nodes(self, reason: str) -> None:  # noqa: B027  most engines have nothing to do
         """Gives each individual node a model, an optimizer and a scheduler of its own, without changing results."""
 
@@ -261,6 +265,11 @@ class EngineContext:
     def non_torch_rngs(self) -> NonTorchRngs:
         """The generators of numpy.random and random for the user's model and loss."""
         return NonTorchRngs()
+
+    @cached_property
+    def trace_watch(self) -> TraceWatch:
+        """When traced functions are compared with direct calls."""
+        return TraceWatch(is_watched=self.recipe.watches_traces)
 
     def borrow_rngs(self) -> AbstractContextManager[object]:
         """The context for :meth:`seed_late_draws`. A seed lasts until the next seed or the outermost exit."""

@@ -30,7 +30,7 @@ from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.queries import Query
 from gossipsim.engines.stacked.engine import Block, StackedEngine, split_into_blocks
 from gossipsim.engines.support import Refusal, Unstackable
-from gossipsim.engines.tracing import TracedObjectives
+from gossipsim.engines.tracing.objectives import TracedObjectives
 from gossipsim.models.variable import NodeVariable, Variable
 from gossipsim.optim.constraints import OracleSet
 from gossipsim.optim.stacking import EXACT_DTYPES, EXACT_SETS
@@ -164,6 +164,12 @@ class FunctionEngine(StackedEngine):
             G += gradients
         return torch.tensor(losses, dtype=torch.float64)
 
+    def compare_traces(self) -> None:
+        watch = self._context.trace_watch
+        for traced in () if watch.is_dropped else filter(None, self._traces.values()):
+            if not traced.matches_functions(self._context.X, traced.draw_trial_positions()):
+                watch.has_mismatch = True
+
     def load_state_dict(self, trees: Sequence[Tree]) -> None:
         super().load_state_dict(trees)
         positions = [targets[:, 1] for _, targets in self.blocks[0].node_batches]
@@ -216,11 +222,17 @@ class FunctionEngine(StackedEngine):
         return [0.0 + loss for loss in losses]  # the loop sums losses, which turns -0.0 into 0.0
 
     def _call(self, X: Tensor, positions: Positions | None, G: Tensor | None, *, needs_losses: bool) -> list[float]:
-        if self._may_trace and not isinstance(positions, list):
+        watch = self._context.trace_watch
+        if self._may_trace and not watch.is_dropped and not isinstance(positions, list):
             # A batch of the run with all samples keeps their order.
-            is_whole = positions is None or (positions is self._positions and self._has_whole_batches)
-            if traced := self._find_traces(None if positions is None or is_whole else positions.shape[1]):
-                return traced.evaluate(X, None if is_whole else positions, G)
+            is_whole = positions is self._positions and self._has_whole_batches
+            batch = None if is_whole else positions
+            if traced := self._find_traces(None if batch is None else batch.shape[1]):
+                is_last_step = self._context.finiteness.step == watch.last_step
+                if (watch.direct_rounds or is_last_step) and not traced.matches_functions(X, batch):
+                    watch.has_mismatch = True
+                if not watch.direct_rounds:
+                    return traced.evaluate(X, batch, G)
         batches = [None] * len(X) if positions is None else list(positions)
         with self._forbid_random_draws(), torch.set_grad_enabled(G is not None):
             if self._takes_numpy:

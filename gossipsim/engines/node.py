@@ -127,6 +127,7 @@ class NodeConfig:
         threads: PyTorch's threads in each process.
         may_try_loss: Whether a check may call the loss of the task; see :mod:`gossipsim.tasks.purity`.
         may_trace: Whether the functions of several nodes are pure, and read only values that never change.
+        watches_traces: Whether other code of the user runs between their calls; see `gossipsim.engines.tracing.watch`.
         user_optimizer: Whether the optimizer may run the user's code, such as an oracle.
         watches_optimizer: Whether the first step of the user's optimizer is watched, and gets a closure if it fails.
         closure_conflict: The error if that step turns out to need a closure; None if the run supports one.
@@ -161,6 +162,7 @@ class NodeConfig:
     threads: int = 1
     may_try_loss: bool = True
     may_trace: bool = False
+    watches_traces: bool = False
     user_optimizer: bool = True
     watches_optimizer: bool = False
     closure_conflict: str | None = None

@@ -112,6 +112,18 @@ class EngineSupervisor:
             if not self._shape_check.accepts_batches(engine) and engine is not None:
                 self._switch_to_loop(UNEQUAL_BATCHES)
 
+    def check_traces(self) -> None:
+        """Raises ValueError if the run has relied on a trace that differs from its function."""
+        self.engine.compare_traces()
+        self._context.trace_watch.raise_after_mismatch()
+
+    def end_round(self) -> None:
+        """Decides after each of the first rounds whether the run keeps its traces. Collective."""
+        watch = self._context.trace_watch
+        if watch.direct_rounds:
+            self.engine.compare_traces()
+            watch.end_direct_round(self._world)
+
     def require_individual_nodes(self) -> None:
         """Switches to the loop if "auto" has selected an engine whose nodes share models and optimizers."""
         if self.engine.shares_models and self._requested == "auto":
@@ -119,6 +131,9 @@ class EngineSupervisor:
 
     def state_dict(self) -> Tree:
         """The state between two rounds that is identical on every process. Collective."""
+        watch = self._context.trace_watch
+        if watch.is_watched:
+            self.check_traces()
         world, own = self._world, [self.engine.gradient_evals, self.engine.sample_gradients, bool(self._switch_reason)]
         totals = world.all_gather(torch.tensor([own], dtype=torch.float64), world.size).sum(0)
         gradient_evals, sample_gradients, switched = totals.tolist()
@@ -128,6 +143,7 @@ class EngineSupervisor:
             **{name: self._name == name for name in COMPILED_ENGINES},
             "layers": self.compiled is not None,
             "switch": next(filter(None, world.all_gather_text(self._switch_reason or "")), None) if switched else None,
+            **({"traces": watch.state_dict()} if watch.is_watched else {}),
         }
 
     def restore_engine(self, shared: Tree, trees: Sequence[Tree]) -> None:
@@ -139,6 +155,8 @@ class EngineSupervisor:
             sizes = torch.tensor(self._context.batches.sizes, dtype=torch.float64).reshape(-1, 1)
             mean_size = float(self._world.all_gather(sizes, self._world.nodes).mean())
             state["sample_gradients"] = round(state["gradient_evals"] * mean_size)
+        if "traces" in state:
+            self._context.trace_watch.load_state_dict(state["traces"])
         if self.compiled is not None and state["fast"] and not state["layers"]:
             self._select_again(layers=False)
         if self._requested == "auto":

@@ -38,6 +38,8 @@ from gossipsim.engines.finiteness import BlowUpGuard, Finiteness
 from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams
 from gossipsim.engines.queries import Data
 from gossipsim.engines.reading import BatchReader
+from gossipsim.engines.supervisor import EngineSupervisor
+from gossipsim.engines.tracing.watch import TraceWatch
 from gossipsim.mixing.messages import Compressed, Compression, Encoder
 from gossipsim.network import Clock, Mask
 from gossipsim.nodes.buffers import fill_buffers, read_row
@@ -666,6 +668,8 @@ class Nodes:
     streams: Streams = _delegate("_models.context.streams")
     finiteness: Finiteness = _delegate("_models.context.finiteness")
     guard: BlowUpGuard = _delegate("_models.context.guard")
+    trace_watch: TraceWatch = _delegate("_models.context.trace_watch")
+    supervisor: EngineSupervisor = _delegate("_models.supervisor")
     engine: Engine = _delegate("_models.supervisor.engine")
     engine_choice: str = _delegate("_models.supervisor.description")
     uses_threads: bool = _delegate("_models.supervisor.uses_threads")

@@ -57,6 +57,8 @@ class TrainingLoop:
         self._state_watch = state_watch
         self._round_ends = writer.round_ends
         self._clock = runner.nodes.step_clock
+        self._supervisor = runner.nodes.supervisor
+        self._trace_watch = runner.nodes.trace_watch
         self._meter = runner.nodes.world.transport.meter
         self.finished_step = 0
 
@@ -78,6 +80,8 @@ class TrainingLoop:
         clock = self._clock
         charge_algorithm = self._meter.charge("algorithm")
         self._state_watch.begin_step()
+        if self._trace_watch.is_watched:
+            self._trace_watch.last_step = clock.total
         with self._follow_steps():
             while clock.step < clock.total:  # a callback may lower the total
                 try:
@@ -92,6 +96,7 @@ class TrainingLoop:
                     self._writer.write_round_end()
                 if clock.step < clock.total and after_round():
                     return False
+        self._supervisor.check_traces()
         return True
 
     def _finish_step(self) -> None:
@@ -114,6 +119,8 @@ class TrainingLoop:
             return
         if due.evaluation and self._round_ends.postpone_evaluation():
             due = self._schedule.drop_evaluation(due, clock.step)
+        if due.evaluation and self._trace_watch.is_watched:
+            self._supervisor.check_traces()
         if due.fields or due.needs_rows:
             self._writer.write(due)
 

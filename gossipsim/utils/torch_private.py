@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import wraps
 from importlib import import_module
@@ -401,6 +401,11 @@ class DispatchMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return False
 
 
-def changes_argument(operator: Any) -> bool:
-    """Whether an operator that a :class:`DispatchMode` sees works in place."""
-    return bool(operator._schema.is_mutable)
+def list_written_tensors(operator: Any, args: Sequence[Any], keywords: Mapping[str, Any]) -> list[Tensor]:
+    """The arguments that an operator changes in place, as a :class:`DispatchMode` sees them."""
+    if not operator._schema.is_mutable:
+        return []
+    parameters = operator._schema.arguments
+    by_name = dict(zip((parameter.name for parameter in parameters), args, strict=False)) | dict(keywords)
+    written = [by_name.get(parameter.name) for parameter in parameters if parameter.is_write]
+    return [leaf for leaf in pytree.tree_leaves(written) if isinstance(leaf, Tensor)]

@@ -13,7 +13,7 @@ from gossipsim.engines.node import RANDOM_TRANSFORMS_REASON, NodeConfig
 from gossipsim.experiments.builder.cache import cached, select_specs
 from gossipsim.experiments.builder.facts import Facts, RunObjects
 from gossipsim.experiments.builder.inspection import has_user_code, link_run_objects
-from gossipsim.experiments.builder.user_parts import has_fixed_objectives, list_user_parts
+from gossipsim.experiments.builder.user_parts import has_fixed_objectives, has_other_user_code, list_user_parts
 from gossipsim.spec.config import RunSpec
 from gossipsim.spec.config.runs import get_class_attribute
 from gossipsim.spec.introspection.python_code import read_code
@@ -31,6 +31,7 @@ def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
     config = facts.config
     algorithm = objects.algorithm
     order: Callable[..., Batches] = objects.data.order or Batches
+    may_trace = _may_trace(objects, facts)
     return NodeConfig(
         model=objects.models.build_model,
         optimizer=partial(objects.models.build_optimizer, run),
@@ -59,7 +60,8 @@ def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
         drops_messages=LOSSY_LINKS in facts.settings,
         threads=get_threads(objects.trainer) or 1,
         may_try_loss=facts.model.may_try_loss,
-        may_trace=_may_trace(objects, facts),
+        may_trace=may_trace,
+        watches_traces=may_trace and has_other_user_code(run),
         user_optimizer=has_user_code(run.optimizer),
         watches_optimizer=True,
         closure_conflict=_find_closure_conflict(objects, facts),

@@ -83,14 +83,25 @@ def has_fixed_objectives(run: RunSpec, task: FunctionTask) -> bool:
 
     A callback, for example, may lower a weight that the functions look up.
     """
-    of_task = [run.task["params"].get(name) for name in ("constraint", "regularizer", "metrics")]
-    specs = [run.optimizer, run.trainer, run.strategy, run.network, run.metrics, *of_task]
-    others = read_code(list_user_parts(specs))
-    if not (others.state or others.unknown or run.trainer["params"].get("callbacks")):
+    callbacks = run.trainer["params"].get("callbacks")
+    if any(_iter_functions(read_code(list_user_parts(callbacks)))):
+        return False
+    others = _read_other_parts(run)
+    if not (others.state or others.unknown or callbacks):
         return True
     data = [list_arrays(objective.data) for objective in task.objectives]
     own = read_code([data, *(objective.parts for objective in task.objectives)])
     return not (_share_objects(own, others) or _may_assign_variable(others, own))
+
+
+def has_other_user_code(run: RunSpec) -> bool:
+    """Whether a run of :func:`gossipsim.minimize` calls any code of the user's besides its functions."""
+    return any(_iter_functions(_read_other_parts(run)))
+
+
+def _read_other_parts(run: RunSpec) -> CodeReport:
+    of_task = [run.task["params"].get(name) for name in ("constraint", "regularizer", "metrics")]
+    return read_code(list_user_parts([run.optimizer, run.trainer, run.strategy, run.network, run.metrics, *of_task]))
 
 
 def _share_objects(first: CodeReport, second: CodeReport) -> bool:

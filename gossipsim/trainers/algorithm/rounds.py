@@ -136,6 +136,7 @@ class RoundRunner:
             mix_optimizer_state(nodes, mix)
         if self._buffer_averaging is not None:
             self._buffer_averaging.end_round(mix.called.union(self.used_earlier or ()), has_exchanged=has_exchanged)
+        nodes.supervisor.end_round()
         mix.round += 1
         nodes.step_clock.end_round()
 

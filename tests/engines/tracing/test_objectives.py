@@ -5,8 +5,9 @@ import pytest
 import torch
 
 import gossipsim as gs
-from gossipsim.engines import tracing
-from gossipsim.engines.tracing import TracedObjectives, Untraceable
+from gossipsim.engines.tracing import objectives as tracing
+from gossipsim.engines.tracing.objectives import TracedObjectives
+from gossipsim.engines.tracing.recording import Untraceable
 from gossipsim.tasks.functions import NodeObjective
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
@@ -74,6 +75,54 @@ def test_a_function_that_reads_values_or_draws_is_not_traced(function):
         trace([NodeObjective(function, None, None)] * NODES)
 
 
+@pytest.mark.parametrize("offset", [0.0, 1e12])
+def test_a_hidden_read_of_x_is_found_however_far_the_optimum_is(offset):
+    def function(x):
+        return (torch.nn.Parameter(x.detach()) - offset) @ x
+
+    with pytest.raises(Untraceable):
+        trace([NodeObjective(function, None, None)] * NODES)
+
+
+def test_a_hidden_read_of_the_last_nodes_data_is_found_by_every_process():
+    def function(x, A, cuts):
+        return torch.tensor_split(A @ x, cuts[:1])[0].square().sum()
+
+    cuts = torch.full((NODES, 12), 4)
+    cuts[-1] = 7
+    with pytest.raises(Untraceable):
+        trace([NodeObjective(function, None, data) for data in zip(A, cuts, strict=True)], nodes=range(2))
+
+
+def test_a_recording_raises_nothing_within_the_function_and_leaves_no_effects():
+    errors, calls, stream = [], torch.zeros(()), torch.Generator().manual_seed(0)
+    states = stream.get_state(), torch.get_rng_state()
+
+    def function(x):
+        try:
+            calls.add_(1)
+            return x.sum() * x.max().item() * torch.rand((), generator=stream) * torch.rand(())
+        except BaseException as error:
+            errors.append(error)
+            return x.sum()
+
+    with pytest.raises(Untraceable):
+        trace([NodeObjective(function, None, None)] * NODES)
+    assert not errors
+    assert calls == 0
+    assert all(map(torch.equal, states, (stream.get_state(), torch.get_rng_state())))
+
+
+def test_other_rounding_at_a_kink_is_no_mismatch():
+    # Each node's residuals at X are zero or a rounding error, whose signs depend on the kernel of the product.
+    matrices = torch.randn(NODES, 300, 9, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
+    data = [(matrix, matrix @ x) for matrix, x in zip(matrices, X, strict=True)]
+    traced = trace([NodeObjective(lambda x, A, b: (A @ x - b).abs().mean(), None, own) for own in data])
+    assert traced.matches_functions(X, None)
+    data[3][1].add_(1e-3)
+    assert not traced.matches_functions(X, None)
+
+
 def test_unequal_shards_are_not_traced():
     with pytest.raises(Untraceable):
         trace([NodeObjective(squares, None, (A[node, node:], B[node, node:])) for node in range(NODES)])
@@ -92,7 +141,7 @@ def test_records_are_equal_for_every_number_of_processes():
     first, *others = (minimize(squares, processes=count, **options) for count in (1, 2, 3, 4))
     assert "traced" in (first.directory / "timing.jsonl").read_text()
     assert all((run.history, run.steps) == (first.history, first.steps) for run in others)
-    loop = minimize(squares, overrides={"trainer.params.engine": "loop"}, **options)
+    loop = minimize(squares, engine="loop", **options)
     assert first.last == pytest.approx(loop.last, rel=1e-12)
 
 

@@ -1,0 +1,85 @@
+"""A run notices if other code of the user changes what a traced function reads."""
+
+import re
+
+import numpy as np
+import pytest
+import torch
+
+import gossipsim as gs
+
+pytestmark = pytest.mark.usefixtures("in_tmp_path")
+
+CENTERS = torch.arange(8, dtype=torch.float64).view(4, 1, 2)
+LR = 0.1
+
+
+def objective(x, center):
+    weight = torch.where(center[0, 0] == 6, objective.weights[0], 1.0)  # only that of the last node changes
+    return weight * (x - center).square().sum() / 2
+
+
+class Reweight:
+    """Doubles the weight in some steps, in a way that reading its code does not show."""
+
+    def __init__(self, first, stop=1000):
+        self.first, self.stop = first, stop
+
+    def init(self, nodes, mix):
+        pass
+
+    def round(self, nodes, mix):
+        objective.weights = (2.0 if self.first <= nodes.step < self.stop else 1.0,)
+        nodes.descend()
+        nodes.X[:] = mix(nodes.X)
+        if self.stop < 1000:  # no evaluation sees it
+            objective.weights = (1.0,)
+
+
+def minimize(strategy, **options):
+    objective.weights = (1.0,)
+    x0 = torch.zeros(2, dtype=torch.float64)
+    options = {"steps": 12, "eval_every": 4} | options
+    return gs.minimize(objective, x0, data=list(CENTERS), strategy=strategy, topology="complete", lr=LR, **options)
+
+
+def descend(weights):
+    x = np.zeros(2)
+    for weight in weights:
+        x = x - LR * np.array([1, 1, 1, weight]) @ (x - CENTERS.numpy()[:, 0]) / 4
+    return x
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(("first", "stop"), [(1, 1000), (2, 3), (2, 1000), (1000, 1000)])
+def test_a_change_in_the_first_rounds_gives_the_plain_result(first, stop):
+    (run,) = minimize(Reweight(first, stop)).runs
+    assert "traced" in (run.directory / "timing.jsonl").read_text()
+    weights = [2.0 if first <= step < stop else 1.0 for step in range(12)]
+    np.testing.assert_allclose(run.parameters()[0], descend(weights), rtol=1e-12)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(("first", "stop", "last_record"), [(5, 1000, 4), (11, 12, 8), (9, 1000, 8)])
+def test_a_later_change_fails_the_run_before_it_is_recorded(first, stop, last_record):
+    with pytest.warns(UserWarning, match="1 of 1 runs failed"):
+        (run,) = minimize(Reweight(first, stop)).runs
+    assert run.status == "failed"
+    assert re.search(r"no longer gives the results.*engine.* to .+loop", str(run.error))
+    assert run.history[-1]["step"] == last_record
+
+
+@pytest.mark.slow
+def test_the_loop_follows_a_later_change():
+    (run,) = minimize(Reweight(5), engine="loop").runs
+    np.testing.assert_allclose(run.parameters()[0], descend([1.0] * 5 + [2.0] * 7), rtol=1e-12)
+
+
+@pytest.mark.slow
+def test_processes_and_a_resumed_run_drop_the_traces_together():
+    (whole,) = minimize(Reweight(1, 2)).runs
+    (divided,) = minimize(Reweight(1, 2), processes=2).runs
+    minimize(Reweight(1, 2), steps=8, name="parts")
+    (resumed,) = minimize(Reweight(1, 2), name="parts", resume=True).runs
+    (loop,) = minimize(Reweight(1, 2), engine="loop").runs
+    assert whole.history == divided.history == resumed.history == loop.history
