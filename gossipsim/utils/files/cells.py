@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import unicodedata
 from collections.abc import Iterable
@@ -31,24 +32,24 @@ def decode_file(data: bytes, encoding: str | None = None) -> tuple[str, str]:
     """The text of a file, with ``\\n`` as line end and composed characters (NFC), and its encoding.
 
     Args:
-        encoding: None: UTF-8, UTF-16, UTF-32 or cp1252.
+        encoding: None: UTF-16 or UTF-32 if the first bytes show it, otherwise UTF-8 if it is valid, or else cp1252.
 
     Raises:
         ValueError: if the file is not text. UnicodeError: if it has another encoding.
     """
-    from charset_normalizer import from_bytes
+    from bs4 import UnicodeDammit
 
     for start, description in _NON_TEXT_SIGNATURES.items():
         if data.startswith(start):
             raise ValueError(f"is {description}")
-    if encoding is None:
-        # Tables are not prose. By default, the library refuses some, and takes "?,?" in ASCII for Chinese in UTF-16.
-        candidates = ["utf_16_le", "utf_16_be", "utf_32"] if 0 in data[:2] else ["utf_8", "utf_16", "utf_32", "cp1252"]
-        match = from_bytes(data, cp_isolation=candidates, threshold=100, preemptive_behaviour=False).best()
-        if match is None:
+    if encoding is None and data:  # the library logs a failure for an empty text
+        # Latin-1 accepts any bytes. So the library never guesses, obeys a declaration in the text or replaces bytes.
+        decoded = UnicodeDammit(data, user_encodings=[json.detect_encoding(data), "cp1252", "latin-1"])
+        text, encoding = str(decoded.unicode_markup), str(decoded.original_encoding)
+        if encoding == "latin-1":
             raise UnicodeError("is not text in UTF-8, UTF-16, UTF-32 or cp1252: save it as CSV in UTF-8")
-        text, encoding = str(match), match.encoding
     else:
+        encoding = encoding or "utf-8"
         text = data.decode(encoding)
     if "\0" in text:
         raise ValueError("is not text: save it as CSV")

@@ -8,7 +8,7 @@ import pytest
 from gossipsim.data.owner_files import read_pairs
 from gossipsim.network import edge_list
 from gossipsim.network.graph_files.measurements import read_file
-from gossipsim.utils.files.cells import decode_text
+from gossipsim.utils.files.cells import decode_file, decode_text
 from gossipsim.utils.files.numbers import read_labeled_square
 from gossipsim.utils.files.tables import read_tables
 
@@ -32,6 +32,27 @@ def list_edges(path):
 def test_short_tables_are_decoded(encoding):
     for text in ("0 1\n", "?,?\n1,2\n", "#\n#\n0 1\n", "Köln;Tromsø;0,5\n", "price,y\n5 €,1\n"):
         assert decode_text(text.encode(encoding)) == text
+
+
+@pytest.mark.parametrize("cells", ["<65 ≥65", "✓ ✗", "ΔG μg", "“a” ‘b’", "&amp; <meta/charset=gbk>é"])  # noqa: RUF001
+@pytest.mark.parametrize("rows", [1, 10, 300])
+def test_valid_utf_8_is_read_as_utf_8(cells, rows):
+    text = "".join(f"female,{cell},25.1,yes\n" for cell in cells.split() * rows)
+    assert decode_file(text.encode()) == (text, "utf-8")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
+def test_declarations_and_quotes_are_only_text(encoding):
+    text = '<?xml version="1.0" encoding="koi8-r"?>,“é”\n'
+    assert decode_file(text.encode(encoding)) == (text, encoding)
+
+
+def test_other_encodings_are_never_guessed(caplog):
+    for start in ("", '<?xml version="1.0" encoding="shift_jis"?>\n'):
+        with pytest.raises(UnicodeError, match="is not text in UTF-8"):
+            decode_file((start + "東京、大阪、名古屋の病院,1\n" * 50).encode("shift_jis"))
+    assert decode_text(b"") == ""
+    assert not caplog.records
 
 
 def test_unknown_encoding_is_refused_with_its_remedy(save):
