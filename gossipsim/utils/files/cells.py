@@ -24,8 +24,8 @@ _MISSING = re.compile(
     rf"(|\?+|\.{{1,3}}|…|[-–—]+|\*+|<?na>?|nan|n/a|nat|null|[-+]?inf(inity)?|{SPREADSHEET_ERROR})", re.I
 )
 
-_REPLACEMENTS = {"\r\n": "\n", "\r": "\n", "−": "-", "．": ".", "\ufeff": "", "\u200b": "", "\x1a": ""}
-"""Line ends, typographic signs, byte-order marks of joined files, and the end of DOS files."""
+_REPLACEMENTS = {"\r\n": "\n", "\r": "\n", "\ufeff": "", "\u200b": "", "\x1a": ""}
+"""Line ends, zero-width blanks, byte-order marks of joined files, and the end of DOS files."""
 
 
 def decode_file(data: bytes, encoding: str | None = None) -> tuple[str, str]:
@@ -64,6 +64,25 @@ def decode_text(data: bytes) -> str:
     return decode_file(data)[0]
 
 
+def replace_number_signs(text: str, delimiters: str) -> str:
+    """A table whose numbers have ASCII signs instead of typographic ones. Names stay as they are written.
+
+    Args:
+        delimiters: The characters between cells, as in a character class of a regular expression.
+
+    >>> replace_number_signs("A−,Ward −1,−1．5e−3", ",")
+    'A−,Ward −1,-1.5e-3'
+    """
+    if "．" in text:
+        text = re.sub(r"(?<=\d)．(?=\d)", ".", text)
+    if "−" not in text:
+        return text
+    cell_end = rf'[ \t"]*(?:[{delimiters}#]|$)'
+    text = re.sub(rf"(?im)(?<=[\d.]e)−(?=\d+{cell_end})", "-", text)
+    magnitude = r"(?:inf|[\d.,]*?(?:e[-+]?\d+)?)"  # empty in a dash that marks a gap
+    return re.sub(rf'(?im)((?:^|[{delimiters}])[ \t"]*)−(?={magnitude}{cell_end})', r"\1-", text)
+
+
 def is_missing(cell: str) -> bool:
     """Whether a cell marks a missing value; `none` and a single minus may be names.
 
@@ -93,8 +112,8 @@ def split_numbers(label: str) -> list[int | str]:
 
 
 def fold_spelling(name: str) -> str:
-    """A name without what people vary: letter case, blanks, a final period and character width."""
-    return " ".join(unicodedata.normalize("NFKC", name).split()).casefold().rstrip(".")
+    """A name without what people vary: letter case, blanks, a final period, minus signs and character width."""
+    return " ".join(unicodedata.normalize("NFKC", name).split()).casefold().rstrip(".").replace("−", "-")
 
 
 def find_respelling(names: Iterable[str]) -> str | None:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from scipy.sparse import csr_array
 
-from gossipsim.utils.files.cells import decode_file
+from gossipsim.utils.files.cells import decode_file, replace_number_signs
 from gossipsim.utils.files.column_roles import ColumnRoles, Table
 from gossipsim.utils.files.columns import Column, Columns, infer_column_type, to_column, to_text_column
 from gossipsim.utils.files.numbers import load_numpy
@@ -68,7 +68,7 @@ def read_tables(
             raise FileError(f"{other}: {files[other]} is in another format than {first}")
         if columns.get("leave_out"):
             raise ParameterError(f"leave_out: {first} is in SVMlight's format, without names of columns")
-        texts = {role: decode_file(content, encoding)[0].encode() for role, content in contents.items()}
+        texts = {role: _decode_svmlight(content, encoding).encode() for role, content in contents.items()}
         return _read_svmlight_tables(files, texts, target, groups)
     tables, roles = {}, ColumnRoles(target, groups, **columns)
     for role, path in files.items():
@@ -166,6 +166,10 @@ def _read_svmlight_tables(
     return tables
 
 
+def _decode_svmlight(content: bytes, encoding: str | None) -> str:
+    return replace_number_signs(decode_file(content, encoding)[0], r"\s:")
+
+
 def is_svmlight(content: bytes, encoding: str | None = None) -> bool:
     """Whether a file is in SVMlight's or LIBSVM's format, ``-1 3:0.5 17:1``, perhaps with ``qid:4`` after the label.
 
@@ -175,7 +179,7 @@ def is_svmlight(content: bytes, encoding: str | None = None) -> bool:
     if b":" not in content[:_HEAD_BYTES]:
         return False
     try:
-        lines = decode_file(content[:_HEAD_BYTES], encoding)[0].split("\n")
+        lines = _decode_svmlight(content[:_HEAD_BYTES], encoding).split("\n")
     except (ValueError, LookupError):
         return False
     complete_lines = lines if len(content) <= _HEAD_BYTES else lines[:-1]

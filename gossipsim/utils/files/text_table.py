@@ -18,7 +18,7 @@ from functools import cache
 from itertools import islice
 from typing import Any, NamedTuple
 
-from gossipsim.utils.files.cells import SPREADSHEET_ERROR, decode_file, is_missing, parse_number
+from gossipsim.utils.files.cells import SPREADSHEET_ERROR, decode_file, is_missing, parse_number, replace_number_signs
 from gossipsim.utils.files.columns import (
     Column,
     Columns,
@@ -133,7 +133,7 @@ class Lines:
             delimiter = delimiter or declared[1]
         if comments and any(sign in text for sign in "%`"):
             text = re.sub(r"(?m)^[ \t]*(%|```).*", "", text)
-        first_lines = _list_first_lines(text)
+        first_lines = [replace_number_signs(line, r"\s,;|") for line in _list_first_lines(text)]
         if comments:
             first_lines = [_LIKELY_COMMENT.sub("", line) for line in first_lines]
         nonempty = [line for line in first_lines if not _EMPTY_LINE.fullmatch(line)]
@@ -147,6 +147,8 @@ class Lines:
             raise ParameterError(
                 f"delimiter must be one character, or {', '.join(_NAMED_DELIMITERS)}, got {delimiter!r}"
             )
+        has_blanks = self.delimiter.startswith(" ")
+        text = replace_number_signs(text, r"\s," if has_blanks else re.escape(self.delimiter))
         self.text = cut_comments(path, text, self.delimiter) if comments else text
         self.first_lines = _list_first_lines(self.text)
         self.head = [(row, line) for row, line in _split_rows(self.first_lines, self.delimiter) if any(row)]

@@ -3,6 +3,7 @@
 import re
 
 import networkx as nx
+import numpy as np
 import pytest
 
 from gossipsim.data.owner_files import read_pairs
@@ -67,6 +68,7 @@ def test_unknown_encoding_is_refused_with_its_remedy(save):
     [
         ("Clinic #1", "Clinic # 2", "n/a"),
         ("C#", "F#", "node#3"),
+        ("A−", "Ward −1", "10−20"),
         ("NA", "EU", "null"),
         ("Lab", "Lab #2b", "St Mary #1 (ICU)"),
     ],
@@ -163,3 +165,11 @@ def test_failed_lookup_of_a_spreadsheet_is_no_client(save):
 def test_encoding_applies_to_libsvm(save):
     path = save("# \u5e74\u9f62\u3001\u8eab\u9577\n1 1:0.5 2:1\n-1 1:2 2:3\n", "shift_jis")
     assert read_tables({"path": path}, encoding="shift_jis")["path"].features.toarray().tolist() == [[0.5, 1], [2, 3]]
+
+
+@pytest.mark.parametrize(
+    "text", ["a,b,y\n−1.5,2e−1,0\n3,−4,1\n", "a b y\n−1,5 2e−1 0\n3 −4 1\n", "0 1:−1.5 2:2e−1\n1 1:3 2:−4\n"]
+)
+def test_numbers_may_have_typographic_minus_signs(text, save):
+    features = read_tables({"path": save(text)})["path"].features
+    assert (features @ np.eye(2)).tolist() == [[-1.5, 0.2], [3, -4]]
