@@ -112,7 +112,7 @@ class TableTask(InMemory):
         groups: Name or index of the column that groups samples for :class:`gossipsim.data.ByGroup`; not used as a
             feature. "qid" in SVMlight files.
         encoding: Encoding of a text table, such as "cp1252". Default: detected.
-        delimiter: Delimiter of a text table: a character, or "tab". Default: detected.
+        delimiter: Delimiter of a text table: a character, "::" or "tab". Default: detected.
         delta: Error at which Huber's loss changes from quadratic to linear.
         leave_out: Names or indices of columns that are not features. An index column is also left out, unless this is
             an empty list.

@@ -43,8 +43,10 @@ _MAX_UNIT_LENGTH = 4
 
 _NAMED_DELIMITERS = {"tab": "\t", "comma": ",", "semicolon": ";", "space": " "}
 _BLANKS, _BLANKS_OR_COMMAS = " ", " ,"
+_TWO_COLONS = "::"
+"""The delimiter of MovieLens. It loses ties, since names such as ``fe80::1`` contain it."""
 _OTHER_BLANKS = "\v\f\u00a0\u2009\u202f\u3000"
-_DELIMITERS = ("\t", ";", "|", ",", _BLANKS, _BLANKS_OR_COMMAS)
+_DELIMITERS = ("\t", ";", "|", ",", _BLANKS, _BLANKS_OR_COMMAS, _TWO_COLONS)
 _NUMBER_ROWS = {",": r"([-+.\de]+\s+)+[-+.\de]+", "\t": r"([-+.\de]+\s+){2,}[-+.\de]+"}
 """Rows of numbers between blanks, whose decimal commas or single tabs are not delimiters."""
 
@@ -77,7 +79,7 @@ def read_text_table(
 
     Args:
         encoding: None: detected; a file that is not in UTF-8 must then have its texts in ASCII.
-        delimiter: a character, or "tab", "comma", "semicolon", "space"; None: detected.
+        delimiter: a character, "::", or "tab", "comma", "semicolon", "space"; None: detected.
         header: whether the first row names the columns; None: detected.
         classify: returns the columns that stay texts, and the unused ones. Called when the names are known, before the
             values are read.
@@ -143,9 +145,12 @@ class Lines:
         if table[0].lower().startswith("@relation"):
             raise FileError(f"{path}: is in the format ARFF; save it as CSV")
         self.delimiter = _NAMED_DELIMITERS.get(delimiter or "", delimiter) or _detect_delimiter(table)
+        if self.delimiter == _TWO_COLONS:  # the fast readers take only one character
+            text = text.replace(_TWO_COLONS, "\t")
+            self.delimiter = "\t"
         if len(self.delimiter.strip(" ")) > 1:
             raise ParameterError(
-                f"delimiter must be one character, or {', '.join(_NAMED_DELIMITERS)}, got {delimiter!r}"
+                f"delimiter must be one character, ::, or {', '.join(_NAMED_DELIMITERS)}, got {delimiter!r}"
             )
         has_blanks = self.delimiter.startswith(" ")
         text = replace_number_signs(text, r"\s," if has_blanks else re.escape(self.delimiter))
@@ -350,6 +355,8 @@ def _detect_delimiter(lines: Sequence[str]) -> str:
     title = title if all("," in line for line in sample[title:]) else 0
 
     def count_agreeing_rows(delimiter: str) -> int:
+        if delimiter == _TWO_COLONS and not any(_TWO_COLONS in line for line in sample):
+            return 0
         numbers = re.compile(_NUMBER_ROWS.get(delimiter, "(?!)"), re.IGNORECASE)
         rows = [row for row, _ in _split_rows(sample[title if delimiter == _BLANKS_OR_COMMAS else 0 :], delimiter)]
         if delimiter in (_BLANKS, _BLANKS_OR_COMMAS):  # "area; rooms" has more than a blank between its cells
@@ -365,6 +372,9 @@ def _split_rows(lines: Iterable[str], delimiter: str) -> Iterator[tuple[list[str
     if delimiter in (_BLANKS, _BLANKS_OR_COMMAS):
         blank = dict.fromkeys(map(ord, "\t" + _OTHER_BLANKS + delimiter[1:]), " ")
         lines = (line.translate(blank).strip() for line in lines)
+    if delimiter == _TWO_COLONS:
+        lines = (line.replace(_TWO_COLONS, "\t") for line in lines)
+        delimiter = "\t"
     reader = csv.reader(lines, delimiter=delimiter[0], skipinitialspace=True)
     for row in reader:
         yield list(map(str.strip, row)), reader.line_num

@@ -173,3 +173,16 @@ def test_encoding_applies_to_libsvm(save):
 def test_numbers_may_have_typographic_minus_signs(text, save):
     features = read_tables({"path": save(text)})["path"].features
     assert (features @ np.eye(2)).tolist() == [[-1.5, 0.2], [3, -4]]
+
+
+@pytest.mark.parametrize("delimiter", [None, "::"])
+def test_two_colons_are_a_delimiter(delimiter, save):
+    table = read_tables({"path": save("1::20::5::978\n1::31::3::979\n2::20::4::990\n")}, 2, delimiter=delimiter)["path"]
+    assert table.features.tolist() == [[1, 20, 978], [1, 31, 979], [2, 20, 990]]
+    assert table.targets.tolist() == [5, 3, 4]
+
+
+@pytest.mark.parametrize("delimiter", [",", " ", "\t"])
+def test_names_may_contain_two_colons(delimiter, save):
+    edges = [("fe80::1", "fe80::2"), ("fe80::2", "fe80::3")]
+    assert list_edges(save("\n".join(map(delimiter.join, edges)))) == edges
