@@ -144,10 +144,13 @@ def _has_only(row: Sequence[str], *, numbers: bool) -> bool:
 
 
 def _has_weights(edges: Sequence[Sequence[str]]) -> bool:
-    """Whether the third column contains weights: numbers with decimals, or only ones.
+    """Whether the third column contains weights: numbers with decimals, only ones, or any if a sender recurs.
 
-    Other integers could be an adjacency list, or edges after an index column.
+    Otherwise, integers could be an adjacency list, or edges after an index column. Neither repeats its first column.
     """
     values = [parse_number(row[2]) if len(row) == 3 else None for row in edges]
+    if None in values:
+        return False
+    has_repeated_sender = len({row[0] for row in edges}) < len(edges)
     ones = all(value == 1 for value in values) and any("1" in row[:2] for row in edges)
-    return None not in values and (ones or any(value is not None and value % 1 for value in values))
+    return has_repeated_sender or ones or any(value is not None and value % 1 for value in values)

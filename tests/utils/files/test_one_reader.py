@@ -186,3 +186,10 @@ def test_two_colons_are_a_delimiter(delimiter, save):
 def test_names_may_contain_two_colons(delimiter, save):
     edges = [("fe80::1", "fe80::2"), ("fe80::2", "fe80::3")]
     assert list_edges(save("\n".join(map(delimiter.join, edges)))) == edges
+
+
+def test_whole_weights_need_no_header_if_a_sender_recurs(tmp_path):
+    graph = nx.karate_club_graph()
+    nx.write_weighted_edgelist(graph, tmp_path / "club.txt")
+    read = edge_list(str(tmp_path / "club.txt"), directed="auto")
+    np.testing.assert_array_equal(nx.to_numpy_array(read, range(34)), nx.to_numpy_array(graph))
