@@ -154,7 +154,8 @@ class Nodes:
 
         A step has one sample: its batch and its random draws, such as dropout masks. The step's first gradient on the
         batch updates buffers and `batch_loss`. All other gradients repeat its draws and change no state, like
-        :meth:`loss`. With `privacy`, every gradient has new samples and noise, and adds to epsilon.
+        :meth:`loss`, which also describes steps without a gradient on the batch.
+        With `privacy`, every gradient has new samples and noise, and adds to epsilon.
 
         Entries of parameters that the loss does not depend on are zero, as are the rows of nodes that do not take part.
 
@@ -304,8 +305,8 @@ class Nodes:
         """The loss of each hosted node, (n,); 0 for nodes that do not take part. Counts as `function_evals`.
 
         It uses the same random draws as the step's gradient. It does not change buffers, `batch_loss` or later draws.
-        The exception is a step without a batch gradient, as in zeroth-order methods. There, the first call on "batch"
-        or "shard" updates them when the step is taken. A call after `apply` sees the sample of the next step.
+        The exception is a step without a batch gradient, as in zeroth-order methods. There, the first call on training
+        data updates them when the step is taken. A call after `apply` sees the sample of the next step.
 
         Args:
             at: Rows (n, d) at which to evaluate. Default: X.
@@ -315,7 +316,7 @@ class Nodes:
                 nodes in the class proportions of their shards. All samples pass through the model at once, or in
                 `accumulate` parts, and count as the number of batches that would hold them. Or integers (n, b): the
                 samples at these positions in each node's shard, in the order in which they were given. They count as
-                one call, and never update buffers.
+                one call.
 
         Raises:
             ValueError: `at` does not have the shape of X, a node has no validation data or no sample at a position, or

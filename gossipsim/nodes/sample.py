@@ -84,13 +84,13 @@ class StepSample:
             if data != "val":  # validation data must not reach the buffers
                 first = self._keep_stand_ins(rows, used_streams, round_)
                 if data == CHOSEN:
-                    self._keep_only_losses(first, np.mean(losses, axis=0))
+                    self._set_stand_in_losses(first, np.mean(losses, axis=0))
 
-    def _keep_only_losses(self, rows: Sequence[int], losses: NDArray[np.float64]) -> None:
-        """Makes the stand-ins of these nodes leave their buffers alone, and gives them their losses (n,)."""
+    def _set_stand_in_losses(self, rows: Sequence[int], losses: NDArray[np.float64]) -> None:
+        """Gives the stand-ins of these nodes their losses (n,). The engine has only the loss of the last query."""
         for k in rows:
             round_, effects = self._stand_ins[k]
-            state = PassState(float(losses[k]), effects.state.unused, {}, {})
+            state = effects.state._replace(loss=float(losses[k]))
             self._stand_ins[k] = round_, effects._replace(state=state)
 
     def _keep_stand_ins(self, rows: Sequence[int], used_streams: StreamStates, round_: int) -> list[int]:

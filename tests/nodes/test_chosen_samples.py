@@ -85,12 +85,20 @@ class StepsOnChosen(Records):
 DATA = A.flatten(0, 1).float(), (B.flatten() > 0).long()
 
 
-@pytest.mark.slow
-def test_buffers_stay_unchanged():
-    results = gs.train(make_normalized, DATA, nodes=2, batch_size=3, steps=3, strategy=StepsOnChosen([0, 1, 2]))
-    norm = results.model()[0]
-    assert (norm.running_mean.abs().sum(), norm.num_batches_tracked) == (0, 0)
-    assert norm.bias.abs().sum() > 0
+class CorrectsWithOtherSamples(Records):
+    def round(self, nodes, mix):
+        positions = torch.tensor([self.positions] * len(nodes))
+        nodes.X[:] -= 0.1 * (nodes.grad(data=positions) - nodes.grad(data=positions + 1))
+
+
+@pytest.mark.parametrize("strategy", [CorrectsWithOtherSamples, pytest.param(StepsOnChosen, marks=pytest.mark.slow)])
+def test_the_first_gradient_of_a_step_updates_the_buffers(strategy):
+    options = {"batch_size": 3, "steps": 3, "engine": "loop", "eval_every": None}
+    norm = gs.train(make_normalized, gs.per_node([DATA]), strategy=strategy([0, 1, 2]), **options).model()[0]
+    expected = nn.BatchNorm1d(4)
+    for _ in range(3):
+        expected(DATA[0][:3])
+    torch.testing.assert_close(dict(norm.named_buffers()), dict(expected.named_buffers()))
 
 
 @pytest.mark.slow
