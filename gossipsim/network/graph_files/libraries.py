@@ -67,11 +67,11 @@ def detect_format(path: str, content: bytes) -> str | None:
     """
     start = content[:_DETECTION_BYTES]
     try:
-        text = start.decode("latin-1") if start.startswith(b"%%MatrixMarket") else decode_text(start)
+        text = start.decode("latin-1") if start.startswith(b"%%MatrixMarket") else decode_text(content)
     except ValueError:
         return None
     for name, form in _FORMAT_PATTERNS.items():
-        if re.match(r"\s*" + form, text, re.IGNORECASE | re.DOTALL):
+        if re.match(r"\s*" + form, text[:_DETECTION_BYTES], re.IGNORECASE | re.DOTALL):
             return name
     extension = _get_extension(path)
     if _is_metis(content) or (extension == "graph" and _has_metis_weights(content)):

@@ -68,8 +68,9 @@ def read_tables(
             raise FileError(f"{other}: {files[other]} is in another format than {first}")
         if columns.get("leave_out"):
             raise ParameterError(f"leave_out: {first} is in SVMlight's format, without names of columns")
-        texts = {role: _decode_svmlight(content, encoding).encode() for role, content in contents.items()}
-        return _read_svmlight_tables(files, texts, target, groups)
+        texts = {role: decode_file(content, encoding)[0] for role, content in contents.items()}
+        contents = {role: replace_number_signs(text, r"\s:").encode() for role, text in texts.items()}
+        return _read_svmlight_tables(files, contents, target, groups)
     tables, roles = {}, ColumnRoles(target, groups, **columns)
     for role, path in files.items():
         with _prefix_errors(role):
@@ -166,10 +167,6 @@ def _read_svmlight_tables(
     return tables
 
 
-def _decode_svmlight(content: bytes, encoding: str | None) -> str:
-    return replace_number_signs(decode_file(content, encoding)[0], r"\s:")
-
-
 def is_svmlight(content: bytes, encoding: str | None = None) -> bool:
     """Whether a file is in SVMlight's or LIBSVM's format, ``-1 3:0.5 17:1``, perhaps with ``qid:4`` after the label.
 
@@ -179,10 +176,11 @@ def is_svmlight(content: bytes, encoding: str | None = None) -> bool:
     if b":" not in content[:_HEAD_BYTES]:
         return False
     try:
-        lines = _decode_svmlight(content[:_HEAD_BYTES], encoding).split("\n")
+        text = decode_file(content, encoding)[0]  # a part of the bytes may end within a character
     except (ValueError, LookupError):
         return False
-    complete_lines = lines if len(content) <= _HEAD_BYTES else lines[:-1]
+    lines = text[:_HEAD_BYTES].replace("−", "-").split("\n")
+    complete_lines = lines if len(text) <= _HEAD_BYTES else lines[:-1]
     lines = [line for line in complete_lines if line.strip() and not line.lstrip().startswith("#")]
     return any(map(_SVMLIGHT_PAIR.search, lines)) and all(map(_LOOSE_SVMLIGHT_LINE.fullmatch, lines))
 

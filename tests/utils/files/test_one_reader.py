@@ -35,7 +35,7 @@ def test_short_tables_are_decoded(encoding):
         assert decode_text(text.encode(encoding)) == text
 
 
-@pytest.mark.parametrize("cells", ["<65 ≥65", "✓ ✗", "ΔG μg", "“a” ‘b’", "&amp; <meta/charset=gbk>é"])  # noqa: RUF001
+@pytest.mark.parametrize("cells", ["<65 ≥65", "✓ ✗", "ΔG μg", "“a” ‘b’", "&amp; <meta/charset=gbk>é"])
 @pytest.mark.parametrize("rows", [1, 10, 300])
 def test_valid_utf_8_is_read_as_utf_8(cells, rows):
     text = "".join(f"female,{cell},25.1,yes\n" for cell in cells.split() * rows)
@@ -48,12 +48,12 @@ def test_declarations_and_quotes_are_only_text(encoding):
     assert decode_file(text.encode(encoding)) == (text, encoding)
 
 
-def test_other_encodings_are_never_guessed(caplog):
+def test_other_encodings_are_never_guessed(capsys):
     for start in ("", '<?xml version="1.0" encoding="shift_jis"?>\n'):
         with pytest.raises(UnicodeError, match="is not text in UTF-8"):
             decode_file((start + "東京、大阪、名古屋の病院,1\n" * 50).encode("shift_jis"))
     assert decode_text(b"") == ""
-    assert not caplog.records
+    assert not capsys.readouterr().err
 
 
 def test_unknown_encoding_is_refused_with_its_remedy(save):
@@ -193,3 +193,9 @@ def test_whole_weights_need_no_header_if_a_sender_recurs(tmp_path):
     nx.write_weighted_edgelist(graph, tmp_path / "club.txt")
     read = edge_list(str(tmp_path / "club.txt"), directed="auto")
     np.testing.assert_array_equal(nx.to_numpy_array(read, range(34)), nx.to_numpy_array(graph))
+
+
+@pytest.mark.parametrize("padding", ["", " ", "  "])
+def test_format_is_detected_if_its_window_ends_within_a_character(padding, save):
+    path = save(f"0 1:2\n1 2:3\n#{padding}{'あ' * 30_000}\n")
+    assert read_tables({"path": path})["path"].features.toarray().tolist() == [[2, 0], [0, 3]]
