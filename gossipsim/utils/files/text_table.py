@@ -309,7 +309,7 @@ def cut_comments(path: str, text: str, delimiter: str) -> str:
             if not is_apart and not after[:1].strip():
                 continue  # C#
             # Blanks end a name between blanks.
-            if not is_numbered and (not after[:1].strip() or (has_blanks and is_apart) or is_known):
+            if not is_numbered and (not after[:1].strip() or (has_blanks and is_apart)):
                 return sign.start()
             problem = f"the # of {f'{before}#{after}'.strip()!r} may be part of a name, or begin a comment"
             raise FileError(f"{path}:{number}: {problem}; put the name in quotes, or a blank on each side of the #")

@@ -89,7 +89,6 @@ def test_names_mean_the_same_in_every_kind_of_table(names, save):
     "text",
     [
         "a b #first link\nb c\n",
-        "a,b #first link\nb,c\n",
         "a: b # first\n#a: c\nb: c\n",
         '"a","b"#first\nb,c\n',
         "a,b # 10\nb,c\n",
@@ -109,6 +108,7 @@ def test_adjacency_list_of_networkx_keeps_number_signs(tmp_path):
     ("text", "message"),
     [
         ("Hub,Room #A\nHub,Room #B\n", "file.csv:1: the # of 'Room #A' may be part of a name"),
+        ("Hub,Lab\nHub,Lab #A\n", "file.csv:2: the # of 'Lab #A' may be part of a name"),
         ("Hub Room #1\nHub Room #2\n", "file.csv:1: the # of 'Room #1' may be part of a name"),
         ('source,target,weight\na,b,900\nb,c,"1,500"\n', "file.csv:3: the comma of 1,500 may stand"),
         ("Oslo,Warsaw\nWARSAW,Riga\n", "'Warsaw' and 'WARSAW' differ only in spelling; use one, or pass a networkx"),
