@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from gossipsim.data.partition import Ints
 from gossipsim.data.samples import TARGET_NAMES
-from gossipsim.utils.files.cells import SPREADSHEET_ERROR, parse_number, split_numbers
+from gossipsim.utils.files.cells import parse_number, split_numbers
 from gossipsim.utils.files.columns import Column, Columns, find_count_start, is_text
 from gossipsim.utils.files.numbers import TEXT_SUFFIXES, load_numpy, read_numbers
 from gossipsim.utils.files.paths import FileError, read_input_file, require_file
@@ -149,7 +149,6 @@ PAIRS_REMEDY = 'save a column "sample" that lists each training sample once, fro
 
 _CLIENT_HEADING = re.compile(r"(client|node|owner|site|user|worker)s?[ _.]?(id|name)?", re.IGNORECASE)
 _SAMPLE_HEADING = re.compile(r"samples?[ _.]?(id|idx|index)?|idx", re.IGNORECASE)
-_LOOKUP_ERROR = re.compile(SPREADSHEET_ERROR)
 _INDEX_HEADINGS = ("", "index", "unnamed: 0")
 
 
@@ -225,13 +224,12 @@ def _lists_each_sample(column: Column) -> bool:
 
 def _number_clients(table: Columns, cells: list[str]) -> tuple[Ints, tuple[str, ...]]:
     """The node of each row, and the clients' names. They are sorted, so the order of the rows does not matter."""
-    is_valid = np.array([bool(cell) and not _LOOKUP_ERROR.fullmatch(cell) for cell in cells])
-    if any(parse_number(cell) is not None for cell in set(cells)):  # a word among numbers is a mistake
-        is_valid = np.array([cell.isdecimal() for cell in cells])
-    if not is_valid.all():
-        row = int(is_valid.argmin())
-        raise FileError(f"{table.locate_row(row)}: expected the number of a node, got {cells[row] or 'nothing'}")
     names = sorted(set(cells), key=lambda name: (split_numbers(name), name))
+    if any(parse_number(name) is not None for name in names):  # a word among numbers is a mistake
+        for row, cell in enumerate(cells):
+            if not cell.isdecimal():
+                raise FileError(f"{table.locate_row(row)}: expected the number of a node, got {cell or 'nothing'}")
+    table.check_names(cells, "client")
     nodes = {name: node for node, name in enumerate(names)}
     owner = np.array([nodes[cell] for cell in cells], dtype=np.int64)
     return owner, () if find_count_start(names) == 0 else tuple(names)

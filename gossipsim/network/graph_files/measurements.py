@@ -118,8 +118,10 @@ def _holds_names(column: Column, table: Columns) -> bool:
 
 
 def _read_pairs(table: Columns, sender_column: int, receiver_column: int) -> Measurements:
-    senders = _read_names(table, sender_column)
-    receivers = _read_names(table, receiver_column)
+    senders = table.read_names(sender_column)
+    receivers = table.read_names(receiver_column)
+    both_ends = replace(table, locate_row=lambda row: table.locate_row(row % len(senders)))
+    both_ends.check_names(senders + receivers, "site")
     values = _read_values(table, _find_value_column(table, (sender_column, receiver_column)))
     names = sort_nodes(sorted({*senders, *receivers}))  # the order of the rows must not matter
     numbers = {name: number for number, name in enumerate(names)}

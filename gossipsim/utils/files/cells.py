@@ -92,6 +92,15 @@ def is_missing(cell: str) -> bool:
     return cell != "-" and bool(_MISSING.fullmatch(cell))
 
 
+def is_missing_name(cell: str) -> bool:
+    """Whether a cell marks the missing name of a client or a site. NA is North America.
+
+    >>> [is_missing_name(cell) for cell in ("", "?", "nan", "NA", "Clinic #1")]
+    [True, True, True, False, False]
+    """
+    return cell != "NA" and is_missing(cell)
+
+
 @lru_cache(maxsize=1 << 12)
 def parse_number(cell: str) -> float | None:
     """The finite number in a cell. ``1_1`` is a name, although Python reads it as 11.

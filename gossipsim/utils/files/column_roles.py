@@ -6,15 +6,23 @@ The first table is the training set. Others get the same features, by name, or b
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.utils.files.cells import find_respelling, parse_number
-from gossipsim.utils.files.columns import Column, Columns, infer_column_type, is_text, mask_present, to_text_column
+from gossipsim.utils.files.cells import find_respelling, is_missing_name, parse_number
+from gossipsim.utils.files.columns import (
+    Column,
+    Columns,
+    build_text_column,
+    infer_column_type,
+    is_text,
+    mask_present,
+    to_text_column,
+)
 from gossipsim.utils.files.paths import FileError, ParameterError
 
 
@@ -118,12 +126,13 @@ class ColumnRoles:
         for column, texts in zip(feature_columns, self._features.values(), strict=True):
             if texts is None and is_text(table.values[column]):
                 raise _build_stray_text_error(table, column)
-        columns = {target: targets} | {column: table.values[column] for column in (*group_columns, *feature_columns)}
+        columns = {target: targets} | {column: table.values[column] for column in feature_columns}
+        columns |= {column: _read_groups(table, column) for column in group_columns}
         rows: Any = self._mask_complete_rows(table, columns, {target, *group_columns})
         used_rows = np.flatnonzero(rows)
         rows = slice(None) if len(used_rows) == len(labels) else rows
         names, features = self._build_features(columns, feature_columns, rows)
-        groups = to_text_column(table.values[group_columns[0]])[rows] if group_columns else None
+        groups = columns[group_columns[0]][rows] if group_columns else None
         locate_row = (
             table.locate_row if len(used_rows) == len(labels) else lambda row: table.locate_row(int(used_rows[row]))
         )
@@ -182,8 +191,7 @@ class ColumnRoles:
             problem = f"{table.describe_column(column)} has texts, such as {values[row]!r}, and numbers are needed"
             remedy = "name it in leave_out, or write a column of 0 and 1 for each text, as pandas.get_dummies does"
             raise NeedsTableOption(f"{table.locate_row(row)}: {problem}; {remedy}")
-        if pair := find_respelling(text for text in counts if len(text) > 2):  # codes such as a and A may differ
-            raise FileError(f"{table.path}: in {table.describe_column(column)}, {pair}; use one, or rename one")
+        _check_spelling(table, column, counts)
         return sorted(counts)
 
     def _mask_complete_rows(self, table: Columns, columns: dict[int, Column], required: set[int]) -> NDArray[np.bool_]:
@@ -238,6 +246,19 @@ class ColumnRoles:
         guesses += [f"index: {self._train_table.describe_column(index)}"] if index is not None else []
         guesses += [f"categories: {', '.join(texts)}"] if texts else []
         return f"{table.path}: {'; '.join(guesses)}" if guesses else ""
+
+
+def _check_spelling(table: Columns, column: int, texts: Iterable[str]) -> None:
+    if pair := find_respelling(text for text in texts if len(text) > 2):  # codes such as a and A may differ
+        raise FileError(f"{table.path}: in {table.describe_column(column)}, {pair}; use one, or rename one")
+
+
+def _read_groups(table: Columns, column: int) -> Column:
+    """The names of the groups, with "" for missing ones. Raises FileError for a respelled name."""
+    cells = to_text_column(table.values[column])
+    names = ["" if is_missing_name(cell) else cell for cell in cells.categories]
+    _check_spelling(table, column, names)
+    return build_text_column(cells.codes, names)
 
 
 def _build_encoder(values: Column, categories: list[str] | None) -> Callable[[slice], NDArray[np.float64]]:

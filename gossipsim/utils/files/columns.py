@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.utils.files.cells import is_missing, parse_number
+from gossipsim.utils.files.cells import find_respelling, is_missing, is_missing_name, parse_number
 from gossipsim.utils.files.paths import FileError, ParameterError
 from gossipsim.utils.text import did_you_mean
 
@@ -111,6 +111,15 @@ class Columns:
         if all(names) or not self.written:
             return names
         return [name or cell for name, cell in zip(names, to_text_column(self.written[column]), strict=True)]
+
+    def check_names(self, names: Sequence[str], noun: str) -> None:
+        """Raises FileError if a name in a column marks a missing value, or respells another. Each would be a node."""
+        distinct = dict.fromkeys(names)
+        for name in filter(is_missing_name, distinct):
+            problem = f"{name!r} marks a missing value" if name else f"the name of a {noun} is missing"
+            raise FileError(f"{self.locate_row(names.index(name))}: {problem}; name the {noun} of this row")
+        if pair := find_respelling(distinct):
+            raise FileError(f"{self.path}: the {noun}s {pair}; use one, or rename one")
 
     def check_last_row(self) -> None:
         """Raises FileError if the last row has the sums or means of the others."""

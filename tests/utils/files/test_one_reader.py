@@ -66,10 +66,10 @@ def test_unknown_encoding_is_refused_with_its_remedy(save):
 @pytest.mark.parametrize(
     "names",
     [
-        ("Clinic #1", "Clinic # 2", "n/a"),
+        ("Clinic #1", "Clinic # 2", "Depot"),
         ("C#", "F#", "node#3"),
         ("A−", "Ward −1", "10−20"),
-        ("NA", "EU", "null"),
+        ("NA", "EU", "none"),
         ("Lab", "Lab #2b", "St Mary #1 (ICU)"),
     ],
 )
@@ -158,7 +158,7 @@ def test_commas_in_names_and_other_columns_are_no_decimal_signs(save):
 
 
 def test_failed_lookup_of_a_spreadsheet_is_no_client(save):
-    with pytest.raises(ValueError, match=r"file.csv:3: .* got #N/A"):
+    with pytest.raises(ValueError, match=r"file.csv:3: .#N/A. marks a missing value"):
         read_pairs(save("sample,client\n0,a\n1,#N/A\n2,b\n3,a\n"))
 
 
@@ -199,3 +199,25 @@ def test_whole_weights_need_no_header_if_a_sender_recurs(tmp_path):
 def test_format_is_detected_if_its_window_ends_within_a_character(padding, save):
     path = save(f"0 1:2\n1 2:3\n#{padding}{'あ' * 30_000}\n")
     assert read_tables({"path": path})["path"].features.toarray().tolist() == [[2, 0], [0, 3]]
+
+
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("SOUTH", "'South' and 'SOUTH' differ only in spelling"),
+        ("?", r"file.csv:4: ('\?' marks a missing value|column site has no value)"),
+        ("nan", "file.csv:4: ('nan' marks a missing value|column site has no value)"),
+    ],
+)
+def test_respelled_or_missing_name_is_not_a_further_node(name, message, save):
+    with pytest.raises(ValueError, match=message):
+        read_pairs(save(f"sample,client\n0,South\n1,NA\n2,{name}\n3,South\n"))
+    with pytest.raises(ValueError, match=message):
+        read_file(save(f"from,to,ms\nSouth,NA,1\nNA,East,2\nEast,{name},3\n"))
+    with pytest.raises(ValueError, match=message):
+        read_tables({"path": save(f"x,site,y\n.1,South,0\n.2,NA,1\n.3,{name},0\n")}, groups="site")
+
+
+def test_samples_without_a_group_can_be_dropped(save):
+    path = save("x,site,y\n.1,EU,0\n.2,NA,1\n.3,?,0\n")
+    assert read_tables({"path": path}, groups="site", missing="drop")["path"].groups.tolist() == ["EU", "NA"]
