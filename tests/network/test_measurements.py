@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from gossipsim.network import Lazy, Links, Network, PerEdge, PerNode, edge_list, ring
+from gossipsim.network.graph_files.measurements import read_file
 from gossipsim.network.spectrum import as_matrix
 
 PINGS = [[0, 30, 12.5], [30, 0, 40], [12.5, 40, 0]]  # Bern, Oslo, Rome
@@ -162,3 +163,27 @@ def test_mixing_matrix_in_float32_has_unit_sums():
         np.testing.assert_allclose(Network(5, ring(5), lambda _, W=W: W).matrix(0).toarray(), exact, atol=1e-14, rtol=0)
     assert Network(5, ring(5), Lazy(lambda _: rounded)).certificate()["doubly_stochastic"]
     assert not Network(5, ring(5), lambda _: 1.0001 * rounded).certificate()["doubly_stochastic"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "from,to,ms,remark\nOslo,Bern,30,\nOslo,Lima,1220.5,by satellite\nBern,Lima,1000,\n",
+        "from,to,remark,ms\nOslo,Bern,ok,30\nOslo,Lima,by satellite,1220.5\nBern,Lima,ok,1000\n",
+        "site,peer,ms,remark\nOslo,Bern,30,ok\nOslo,Lima,1220.5,2nd try\nBern,Lima,1000,ok\n",
+        "site,Bern,Lima,Oslo,remark\nBern,,1000,,\nLima,,,,by satellite\nOslo,30,1220.5,,\n",
+        "from;to;ms\nOslo;Bern;30\nOslo;Lima;1 220,5\nBern;Lima;1\u202f000\n",
+        'site,Bern,Lima,Oslo\nBern,,1\u00a0000,\nLima,,,\nOslo,30,"1 220,5",\n',
+    ],
+)
+def test_remarks_and_blanks_between_thousands_are_read(text, tmp_path):
+    (tmp_path / "pings.csv").write_text(text, encoding="utf-8")
+    table = read_file(str(tmp_path / "pings.csv"))
+    assert table.names == ["Bern", "Lima", "Oslo"]
+    np.testing.assert_array_equal(table.matrix, [[np.nan, 1000, np.nan], [np.nan] * 3, [30, 1220.5, np.nan]])
+
+
+def test_values_with_units_are_not_remarks(tmp_path):
+    (tmp_path / "pings.csv").write_text("from,to,loss,time\nOslo,Bern,0,30 ms\nOslo,Lima,1,90 ms\n")
+    with pytest.raises(ValueError, match="name the columns sender, receiver and value"):
+        read_file(str(tmp_path / "pings.csv"))

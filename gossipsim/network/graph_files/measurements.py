@@ -42,6 +42,7 @@ def read_file(path: str) -> Measurements:
     if is_array_file(path):
         return Measurements(read_array(path, has_gaps=True), [])
     table = read_text_table(path, read_input_file(path), matrix=True, square=True)
+    table = _drop_remarks(table, index=[])
     if ends := _find_ends(table, index=[]):
         return _read_pairs(table, *ends)
     # A row that leaves out its diagonal would pass for one with an empty last cell. `cells` refuses it.
@@ -66,6 +67,7 @@ def read_frame(frame: Any) -> Measurements:
         locate_row=lambda row: "matrix" if row < 0 else f"matrix: row {frame.index[row]}",
     )
     index = [str(label).strip() for label in frame.index]
+    table = _drop_remarks(table, index)
     if ends := _find_ends(table, index):
         return _read_pairs(table, *ends)
     if has_pair_index:
@@ -95,6 +97,32 @@ def _flatten_labels(axis: Any) -> list[str]:
         if len(set(labels)) == len(labels) and not all(map(str.isdecimal, labels)):
             return labels
     return ["/".join(parts) for parts in zip(*levels, strict=True)]
+
+
+def _drop_remarks(table: Columns, index: list[str]) -> Columns:
+    """The table without a last column of remarks: words under a heading, none of which names a site."""
+    *others, last = table.values
+    heading = table.names[-1]
+    # Two ends and a value must remain. A column of sites may also follow the values.
+    if not heading or len(others) < 3 or not _holds_remarks(last, table):
+        return table
+    with_names = [k for k, column in enumerate(others) if _holds_names(column, table)]
+    sites = {*index, *(name for k in with_names for name in table.read_names(k))} - {""}
+    if not sites.isdisjoint([heading, *table.read_names(-1)]):
+        return table
+    are_ends_named = find_named_ends(table.names[:-1]) is not None
+    is_square = len(others) - len(with_names) == len(last)
+    if not (are_ends_named or len(with_names) == 2 or is_square):
+        return table
+    return replace(table, names=table.names[:-1], values=others, written=table.written[:-1])
+
+
+def _holds_remarks(column: Column, table: Columns) -> bool:
+    """Whether a column is empty or has words. Cells such as ``20 ms`` are values, and get an error of their own."""
+    if not is_text(column):
+        return bool(np.isnan(column).all())
+    cells = [cell for cell in column.categories if not _is_empty(cell)]
+    return not cells or (_holds_names(column, table) and not all(cell[0].isdigit() for cell in cells))
 
 
 def _find_ends(table: Columns, index: list[str]) -> tuple[int, int] | None:
@@ -140,6 +168,8 @@ def _read_pairs(table: Columns, sender_column: int, receiver_column: int) -> Mea
 def _find_value_column(table: Columns, ends: tuple[int, int]) -> int:
     others = [k for k in range(len(table.names)) if k not in (*ends, table.index)]
     candidates = [k for k in others if table.names[k].lower() == "value"] or others
+    if len(candidates) > 1:
+        candidates = [k for k in candidates if not _holds_remarks(table.values[k], table)]
     if len(candidates) != 1:
         raise FileError(f"{table.path}: {_PAIR_ADVICE}; {table.describe_columns()}")
     return candidates[0]

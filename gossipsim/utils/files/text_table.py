@@ -85,13 +85,14 @@ def read_text_table(
             values are read.
         matrix: the cells are numbers and names, not data: a comment may follow a row.
         square: as many rows as columns are expected, which distinguishes a first row 0, 1, 2 of numbers from names.
+            Blanks may separate thousands.
 
     Raises:
         FileError: if the file is not a table, with the line.
     """
     try:
         text, detected = decode_file(content, encoding)
-        lines = Lines(path, text, delimiter, comments=matrix)
+        lines = Lines(path, text, delimiter, comments=matrix, digit_groups=square)
         table = lines.read_table(find_header(lines, header, matrix=matrix, square=square), classify)
     except FileError:
         raise
@@ -121,13 +122,16 @@ class Lines:
         delimiter: None: the one that gives most lines the same number of cells.
         comments: whether a comment may follow a row. Otherwise, comments are lines that begin with ``#`` and have
             another number of cells than the table.
+        digit_groups: whether a cell such as ``1 220,5`` is a number.
 
     Attributes:
         head: the first rows, each with the number of its last line.
         width: number of cells in most rows.
     """
 
-    def __init__(self, path: str, text: str, delimiter: str | None = None, *, comments: bool = False) -> None:
+    def __init__(
+        self, path: str, text: str, delimiter: str | None = None, *, comments: bool = False, digit_groups: bool = False
+    ) -> None:
         self.path = path
         self._comments = comments
         if declared := re.match(r"\"?sep=(.)\"?[ \t]*(?=\n)", text, re.IGNORECASE):  # Excel's first line
@@ -154,6 +158,8 @@ class Lines:
             )
         has_blanks = self.delimiter.startswith(" ")
         text = replace_number_signs(text, r"\s," if has_blanks else re.escape(self.delimiter))
+        if digit_groups and not has_blanks:
+            text = _join_digit_groups(text, self.delimiter)
         self.text = cut_comments(path, text, self.delimiter) if comments else text
         self.first_lines = _list_first_lines(self.text)
         self.head = [(row, line) for row, line in _split_rows(self.first_lines, self.delimiter) if any(row)]
@@ -272,6 +278,19 @@ class Lines:
 
 def _list_first_lines(text: str) -> list[str]:
     return [line[0] for line in islice(re.finditer(r".*\n|.+", text), _HEAD_LINES)] or [""]
+
+
+def _join_digit_groups(text: str, delimiter: str) -> str:
+    """A table without the blanks between the thousands of its numbers.
+
+    >>> _join_digit_groups("Room 1 220;1 220,5;1 22", ";")
+    'Room 1 220;1220,5;1 22'
+    """
+    blank = f"[ {_OTHER_BLANKS}]"
+    separator = re.escape(delimiter)
+    number = rf"[1-9]\d{{0,2}}(?:{blank}\d{{3}})+"
+    cell = rf'(?m)((?:^|{separator})[ "]*)({number})(?=(?:[.,]\d+)?[ "]*(?:[{separator}#]|$))'
+    return re.sub(cell, lambda match: match[1] + re.sub(blank, "", match[2]), text)
 
 
 def cut_comments(path: str, text: str, delimiter: str) -> str:
