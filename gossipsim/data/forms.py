@@ -27,7 +27,7 @@ from gossipsim.data.sparse import SparseRows, build_dataset
 from gossipsim.spec.build import is_spec
 from gossipsim.spec.built import is_built_by_user
 from gossipsim.spec.caller import warn_caller
-from gossipsim.utils.files.columns import is_index, to_column
+from gossipsim.utils.files.columns import counts_rows, is_index, to_column
 from gossipsim.utils.streams import generator
 from gossipsim.utils.text import did_you_mean
 from gossipsim.world.hosting import Hosting, get_hosting
@@ -159,13 +159,17 @@ def warn_about_data(*messages: str) -> None:
 
 
 def _refuse_indices(name: str, frame: Any) -> None:
-    """Raises ValueError for a column of a DataFrame that would count as an index in its file."""
+    """Raises ValueError for a column of a DataFrame that only numbers the rows, unless it is the only feature."""
+    if frame.shape[1] < 2:
+        return
     for column, values in frame.items():
         in_file = re.sub(r"^Unnamed: [\d.]+$", "", str(column))  # pandas names the columns that have no name
-        if is_index(in_file, partial(to_column, values)):
+        is_count = values.dtype.kind in "iuf" and counts_rows(to_column(values))
+        if is_count or is_index(in_file, partial(to_column, values)):
             raise ValueError(
                 f"{name}: column {column} seems to only number the rows, and may reveal the target; remove it with "
-                "drop(columns=...) or set_index(...); to use it as a feature, rename it"
+                "drop(columns=...) or set_index(...); to use it as a feature, pass arrays, as in "
+                "(features.to_numpy(), targets)"
             )
 
 

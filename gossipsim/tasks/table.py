@@ -93,6 +93,8 @@ class TableTask(InMemory):
     - In text, the delimiter, decimal commas, the header and titles are detected. A guessed header is printed.
     - An index is a first column of distinct values, without a name or with one like `index`, `id` or `customer_id`. It
       is left out. At any other position it is refused, unless `leave_out` names it or is an empty list.
+    - A feature that counts ten or more rows from 0 or 1 is refused in the same way, whatever its name. An only feature
+      is accepted, and so are the positions of :class:`gossipsim.models.ObservedEntries`.
     - Empty cells, `?`, `NA`, `n/a`, `NaN`, `null` and spreadsheet errors count as missing. A group may be called `NA`.
     - Classes and groups are compared as they are written: `1.10` is not `1.1`, and long IDs stay distinct.
     - Lines that begin with `#` or `%` are comments if they precede the table or have a different number of cells.

@@ -51,7 +51,10 @@ def test_index_is_left_out_or_refused(form, position):
         ("No", range(1, ROWS + 1), True),
         ("No", range(ROWS, 0, -1), False),
         ("shop_id", [1, 2] * (ROWS // 2), False),
-        ("valid", range(ROWS), False),
+        ("valid", range(ROWS, 0, -1), False),
+        ("instant", range(1, ROWS + 1), True),
+        ("year", range(1990, 1990 + ROWS), False),
+        ("Index", X[:, 0].numpy() + 1, False),
     ],
 )
 def test_files_and_frames_follow_one_rule(form, name, values, is_index):
@@ -65,3 +68,45 @@ def test_leave_out_settles_a_later_index(leave_out, columns):
     with pytest.raises(ValueError, match=r"column patient_id .* leave_out=\[\]"):
         gs.tasks.TableTask("table.csv")
     assert gs.tasks.TableTask("table.csv", leave_out=leave_out).columns == columns
+
+
+def make_table(rows=10):
+    return pd.DataFrame({"day": range(1, rows + 1), "x": X[:rows, 0].numpy(), "y": Y[:rows].numpy()})
+
+
+@pytest.mark.parametrize(("header", "name"), [(True, "'day'"), (False, "0")])
+def test_count_in_a_file_is_refused_under_any_name(header, name):
+    make_table().to_csv("table.csv", index=False, header=header)
+    with pytest.raises(ValueError, match=rf"leave_out=\[{name}\] .* leave_out=\[\]"):
+        gs.tasks.TableTask("table.csv", 2)
+    assert gs.tasks.TableTask("table.csv", 2, leave_out=[0]).input_shape == (1,)
+    assert gs.tasks.TableTask("table.csv", 2, leave_out=[]).input_shape == (2,)
+
+
+def test_count_in_a_frame_is_refused_and_arrays_keep_it():
+    table = make_table()
+    with pytest.raises(ValueError, match=r"column day .* \(features.to_numpy\(\), targets\)"):
+        gs.tasks.DatasetTask(table, target="y")
+    assert gs.tasks.DatasetTask((table[["day", "x"]].to_numpy(), table["y"])).input_shape == (2,)
+
+
+@pytest.mark.parametrize(
+    ("table", "target", "features"),
+    [
+        (make_table(9), "y", 2),
+        (make_table()[["day", "y"]], "y", 1),
+        (make_table()[["day", "y"]].rename(columns={"day": "index"}), "y", 1),
+        (make_table(), "day", 2),
+        (make_table().assign(day=X[:10, 1].numpy()).rename(columns={"day": "Index"}), "y", 2),
+    ],
+    ids=["few rows", "only feature", "only feature called index", "target", "decimals"],
+)
+def test_harmless_columns_are_kept(table, target, features):
+    table.to_csv("table.csv", index=False)
+    assert gs.tasks.TableTask("table.csv", target).input_shape == (features,)
+    assert gs.tasks.DatasetTask(table, target=target).input_shape == (features,)
+
+
+def test_groups_may_count_the_rows():
+    make_table().assign(z=1.5).to_csv("table.csv", index=False)
+    assert len(gs.tasks.TableTask("table.csv", groups="day").groups.names) == 10

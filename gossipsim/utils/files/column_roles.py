@@ -18,6 +18,7 @@ from gossipsim.utils.files.columns import (
     Column,
     Columns,
     build_text_column,
+    counts_rows,
     infer_column_type,
     is_text,
     mask_present,
@@ -79,6 +80,7 @@ class ColumnRoles:
         missing: "error"; "drop": omit samples with missing cells; "mean": keep NaN, for the mean of the column.
         categories: "one-hot": a column of 0 and 1 for each category; "error".
         known_categories: categories by the name of their column, instead of those in the training set.
+        has_positions: whether the features are the row and the column of a matrix entry.
     """
 
     target: str | int | None = None
@@ -87,7 +89,9 @@ class ColumnRoles:
     missing: Missing = "error"
     categories: Categories = "one-hot"
     known_categories: Mapping[str, list[str]] = field(default_factory=dict)
+    has_positions: bool = False
     _train_table: Columns | None = None
+    _index: int | None = None  # the column that is left out as an index
     _features: dict[int, list[str] | None] = field(default_factory=dict)  # index: its categories, None for numbers
 
     def find_text_columns(self, table: Columns) -> list[int]:
@@ -149,26 +153,35 @@ class ColumnRoles:
         """The features of a training set."""
         target_column, *group_columns = self.find_text_columns(table)
         keeps_indices = self.leave_out is not None and not len(self.leave_out)
-        index = None if keeps_indices else table.index
-        if index == target_column:
+        if not keeps_indices and table.index == target_column:
             raise ParameterError(
                 f"target: {table.describe_column(target_column)} of {table.path} only numbers the rows; "
                 f"{table.describe_columns()}"
             )
         left_out = [table.find(name, "leave_out") for name in self.leave_out or ()]
-        excluded = {target_column, index, *group_columns, *left_out}
+        excluded = {target_column, *group_columns, *left_out}
         feature_columns = [column for column in range(len(table.values)) if column not in excluded]
+        is_named = all(table.names[column] for column in feature_columns)
+        if not keeps_indices and not (is_named and self._needs_all(feature_columns)):
+            self._index = table.index
+            feature_columns = [column for column in feature_columns if column != self._index]
         if not feature_columns:
             raise FileError(f"{table.path}: no column is left for the features; {table.describe_columns()}")
         features = {column: self._find_categories(table, column) for column in feature_columns}
+        if keeps_indices or self._needs_all(feature_columns):
+            return features
         for column in feature_columns:
-            if not keeps_indices and table.is_index(column):
+            if table.is_index(column) or counts_rows(table.values[column]):
                 raise NeedsTableOption(
                     f"{table.path}: {table.describe_column(column)} seems to only number the rows, and may reveal "
-                    "the target; name it in leave_out of TableTask; to use it as a feature, rename it "
-                    "or set leave_out=[]"
+                    f"the target; remove it with leave_out=[{table.names[column] or column!r}] of TableTask; to use "
+                    "it as a feature, set leave_out=[], and delete unused columns from the file"
                 )
         return features
+
+    def _needs_all(self, feature_columns: Sequence[int]) -> bool:
+        """Whether no column can be spared: it is the only feature, such as the time, or a position in a matrix."""
+        return len(feature_columns) <= (2 if self.has_positions else 1)
 
     def _find_categories(self, table: Columns, column: int) -> list[str] | None:
         """The categories of a column; None for a column of numbers.
@@ -240,7 +253,7 @@ class ColumnRoles:
     def _describe_guesses(self, table: Columns) -> str:
         """The reader's guesses, in one line."""
         assert self._train_table is not None
-        index = self._train_table.index if self.leave_out is None or len(self.leave_out) else None
+        index = self._index
         texts = [self._train_table.describe_column(column) for column, texts in self._features.items() if texts]
         guesses = [self._train_table.choice] if self._train_table.choice else []
         guesses += [f"index: {self._train_table.describe_column(index)}"] if index is not None else []

@@ -24,6 +24,9 @@ TARGET_NAMES = ("target", "targets", "label", "labels", "y", "class", "classes")
 _ROW_NUMBER_NAMES = ("", "index", "unnamed0", "no", "nr", "row", "rownumber")
 """Names of columns that number the rows, without punctuation."""
 
+_MIN_COUNTED_ROWS = 10
+"""Rows from which a count is refused under any name. A few values, such as doses, may be 1, 2, 3 by chance."""
+
 _ID = re.compile(r"(?:.*[\W_])?(?i:id)|.*[a-z]I[dD]")  # id, customer_id, PassengerId
 _TOTAL = re.compile(r"(totals?|grand total|sum|average|mean|summe|gesamt|mittelwert|somme|suma):*", re.IGNORECASE)
 _MAX_LISTED_COLUMNS = 12
@@ -150,10 +153,26 @@ def is_index(name: str, read_values: Callable[[], Column]) -> bool:
     is_id = bool(_ID.fullmatch(name))
     if not (is_id or _fold_name(name) in _ROW_NUMBER_NAMES) or len(values := read_values()) < 2:
         return False
-    if is_id or _fold_name(name) in ("", "index", "unnamed0"):
-        is_integral = not is_text(values) and not (values % 1).any()
-        return len(set(values.tolist())) == len(values) and (is_integral or not is_id)
-    return len(values) > 2 and not is_text(values) and values[0] in (0, 1) and bool((np.diff(values) == 1).all())
+    is_distinct = len(set(values.tolist())) == len(values)
+    is_integral = not is_text(values) and not (values % 1).any()
+    if is_id:
+        return is_distinct and is_integral
+    if _fold_name(name) == "index":  # with decimals, it is a quantity, such as a price index
+        return is_distinct and (is_integral or is_text(values))
+    if _fold_name(name) in ("", "unnamed0"):
+        return is_distinct
+    return counts_rows(values, min_rows=3)
+
+
+def counts_rows(values: Column, min_rows: int = _MIN_COUNTED_ROWS) -> bool:
+    """Whether a column counts 0, 1, 2, ... or 1, 2, 3, ... If the rows are sorted, it reveals the target.
+
+    >>> counts_rows(np.arange(1.0, 11)), counts_rows(np.arange(1.0, 10)), counts_rows(np.arange(1990.0, 2020))
+    (True, False, False)
+    """
+    if is_text(values) or len(values) < min_rows or values[0] not in (0, 1):
+        return False
+    return values[-1] == values[0] + len(values) - 1 and bool((np.diff(values) == 1).all())
 
 
 def build_text_column(codes: Any, texts: Iterable[Any]) -> Column:
