@@ -292,6 +292,9 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> dict[str, Any]:
 
 def _make_task_entry(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """The task with its models and optimizers."""
+    from gossipsim.data.ratings import read_as_ratings
+    from gossipsim.models.observed_entries import is_observed_entries
+
     model = arguments["model"]
     lr = arguments["lr"]
     if is_instance(model, "torch.nn.parallel", "DistributedDataParallel"):  # gossip replaces its all-reduce
@@ -309,19 +312,9 @@ def _make_task_entry(arguments: Mapping[str, Any]) -> dict[str, Any]:
             is_baseline = has_schedule and split_name(scheduler)[0] is None
             optimizers.append(add_schedule(optimizer, scheduler, None if is_baseline else arguments["schedule_every"]))
     names = ("test", "val", "input", "target", *_FUNCTION_ARGUMENTS, "tokenizer", "max_length")
-    if all(to_full_spec(spec)["class"] == "gossipsim.models.ObservedEntries" for spec in specs):
-        arguments = {**arguments, **{role: _read_as_ratings(arguments[role]) for role in _SETS}}
-    task = _make_task_spec(arguments["train"], {name: arguments[name] for name in names})
+    with read_as_ratings(all(is_observed_entries(to_full_spec(spec)) for spec in specs)):
+        task = _make_task_spec(arguments["train"], {name: arguments[name] for name in names})
     return {"task": task, "models": specs, "optimizers": optimizers}
-
-
-def _read_as_ratings(data: Any) -> Any:
-    """(pairs, values) with floats as values. Integers would be read as classes."""
-    import numpy as np
-
-    if isinstance(data, tuple) and len(data) == 2 and (values := np.asarray(data[1])).dtype.kind in "iu":
-        return data[0], values.astype(np.float32)
-    return data
 
 
 def _convert_metric(metric: Any) -> Any:

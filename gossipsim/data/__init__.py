@@ -16,6 +16,7 @@ Batches
 
 Reading the user's data
     forms          the forms that it can have
+    ratings        entries of a matrix, with exact positions
     samples        reads samples
     in_memory      converts them to two tensors
     untouched      the state before the first read

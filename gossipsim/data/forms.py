@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, StackDataset, Subset, TensorDataset
 
+from gossipsim.data.ratings import reads_ratings
 from gossipsim.data.sparse import SparseRows, build_dataset
 from gossipsim.spec.build import is_spec
 from gossipsim.spec.built import is_built_by_user
@@ -137,9 +138,11 @@ def to_datasets(sets: Mapping[str, Any], target: str | int | None, hosting: Host
     """
     sets = {name: _split_table(name, data, target) if is_frame(data) else data for name, data in sets.items()}
     hosting, arrays = hosting or Hosting(1), {name: list(data) for name, data in sets.items() if is_arrays(data)}
-    arrays = _number_classes(_align_columns(arrays, hosting), hosting)
-    if is_frame(inputs := next(iter(arrays.values()), [None])[0]):
-        _refuse_indices(next(iter(arrays)), inputs)
+    arrays = _align_columns(arrays, hosting)
+    if not reads_ratings():
+        arrays = _number_classes(arrays, hosting)
+        if is_frame(inputs := next(iter(arrays.values()), [None])[0]):
+            _refuse_indices(next(iter(arrays)), inputs)
     datasets: dict[str, Any] = {name: _arrays_to_dataset(name, columns) for name, columns in arrays.items()}
     for name, data in sets.items():
         if _is_dict_of_arrays(data):
@@ -225,8 +228,10 @@ def _split_table(name: str, table: Any, target: str | int | None) -> tuple[Any, 
             f"target={target!r}: not a column of {table_name}{suggestion}: {', '.join(map(str, columns[:10]))}"
         )
     features = table.drop(columns=[target])
-    numeric = {column: float for column, dtype in features.dtypes.items() if dtype.kind in "biuf"}
     _check_complete(name, features)
+    if reads_ratings():  # floats would round long IDs
+        return features, table[target]
+    numeric = {column: float for column, dtype in features.dtypes.items() if dtype.kind in "biuf"}
     return features.astype(numeric), table[target]
 
 

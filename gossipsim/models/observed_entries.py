@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 import torch
 from torch import Tensor, nn
 
+from gossipsim.spec.given import find_object_paths
+from gossipsim.spec.locate import locate_or_none
 from gossipsim.utils.sparse_pattern import Pattern
 
 
 class ObservedEntries(nn.Module):
     """A matrix that starts at zero, and stores only the entries in its task's training, validation and test sets.
 
-    Inputs are positions (batch, 2), and the output is the entries there, (batch,). In a `NuclearBall`, Frank-Wolfe
-    methods give the losses and the `fw_gap` of :class:`Matrix`. Projections need the whole matrix, and are refused.
+    Inputs are positions (batch, 2), and the output is the entries there, (batch,). Targets are quantities, even if
+    they are integers. In a `NuclearBall`, Frank-Wolfe methods give the losses and the `fw_gap` of :class:`Matrix`.
+    Projections need the whole matrix, and are refused.
 
     Attributes:
         entries: The parameter, (entries,).
@@ -45,3 +51,11 @@ class ObservedEntries(nn.Module):
 def list_observed_entries(model: nn.Module) -> list[ObservedEntries]:
     """The modules of this class in a model."""
     return [module for module in model.modules() if isinstance(module, ObservedEntries)]
+
+
+def is_observed_entries(spec: Mapping[str, Any]) -> bool:
+    """Whether the spec of a model is this class, a subclass, or an instance."""
+    if any(isinstance(path.value, ObservedEntries) for path in find_object_paths(spec["class"])):
+        return True
+    target = locate_or_none(spec["class"])
+    return isinstance(target, type) and issubclass(target, ObservedEntries)

@@ -25,6 +25,7 @@ from torch.utils.data import Dataset
 from gossipsim.data.columns import Entries, OnDemand
 from gossipsim.data.in_memory import Held
 from gossipsim.data.problem import ROLES, Problem
+from gossipsim.data.ratings import check_ratings
 from gossipsim.data.samples import READ_BATCH_SIZE, Randomness, Samples
 from gossipsim.data.sources import Collate, Source, Sources
 from gossipsim.data.untouched import release_datasets
@@ -514,6 +515,7 @@ def _collect_data(train: Any, val: Any, test: Any) -> tuple[Problem, dict[str, A
     base = Problem(None)
     if Problem(train).loss_fn is not None:
         base = Problem(train)
+        check_ratings(train)
         warn_about_dropped_parts(train, ())
         train = None
     inherited = base.loaders or base.datasets

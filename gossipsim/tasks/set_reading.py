@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 from gossipsim.data.columns import Column, Values
 from gossipsim.data.in_memory import Held, convert_tensors, to_tensor_dataset
 from gossipsim.data.problem import ROLES
+from gossipsim.data.ratings import convert_ratings, reads_ratings
 from gossipsim.data.sources import Collate, Sources
 from gossipsim.data.stand_ins import pad_dataset, pad_targets
 from gossipsim.tasks.batches import PIXEL_VALUES, RAW_IMAGE_NAMES, InputChoice, find_usual_input, read_labels
@@ -236,7 +237,9 @@ def _collect_classes(datasets: Mapping[str, Any], samples: int, hosting: Hosting
 
 
 def _index_targets(data: Any, classes: Sequence[str]) -> Any:
-    """The data set with class indices (int64) as targets."""
+    """The data set with class indices (int64) as targets, unless they are quantities."""
+    if reads_ratings() and not classes:
+        return convert_tensors(data, convert_ratings)
     if classes:
         indices = torch.tensor([classes.index(name) for name in data.classes])
         return convert_tensors(data, lambda inputs, targets: (inputs, indices[targets]))

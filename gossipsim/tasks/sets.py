@@ -19,6 +19,7 @@ from torch.utils.data import ConcatDataset, Subset
 
 from gossipsim.data.forms import PerNode, is_frame, select_held_out_shares, split_held_out, to_datasets, warn_about_data
 from gossipsim.data.problem import ROLES, Problem
+from gossipsim.data.ratings import check_ratings
 from gossipsim.data.samples import Randomness, fetch_samples, find_randomness
 from gossipsim.data.sources import Collate, LoaderOrder, RemoteSource, Source
 from gossipsim.data.untouched import reading
@@ -310,6 +311,7 @@ def _take_sets_of_tasks(role: str, named: dict[str, Any], hosting: Hosting, unus
             f"{role} has tables whose classes or categories differ, and each task numbers its own; {_ONE_TABLE_TASK}"
         )
     for task in tasks.values():
+        check_ratings(task)
         warn_about_dropped_parts(task, unused_roles)
     return named | {name: getattr(task, role) for name, task in tasks.items()}
 

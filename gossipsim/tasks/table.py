@@ -24,6 +24,7 @@ from torch.utils.data import TensorDataset
 
 from gossipsim.data.forms import select_held_out_shares, split_rows
 from gossipsim.data.groups import Groups
+from gossipsim.data.ratings import reads_ratings
 from gossipsim.data.sparse import SparseRows
 from gossipsim.data.stand_ins import join_node_datasets, number_shards
 from gossipsim.spec.built import notes_state
@@ -58,6 +59,7 @@ from gossipsim.utils.files.labels import MAX_SURE_CLASSES, decide_label_kind
 from gossipsim.utils.files.paths import FileError
 from gossipsim.utils.files.tables import read_tables
 from gossipsim.utils.named_warnings import WarningText
+from gossipsim.utils.sparse_pattern import to_positions
 from gossipsim.world.hosting import Hosting, get_hosting
 
 MAX_DENSE_CELLS = 1 << 20
@@ -104,7 +106,7 @@ class TableTask(InMemory):
             file, which only its rank opens; the optimum is then unknown.
         target: Name or index (from 0) of the column to predict. Default: the column called target, label, y or class.
         objective: Loss. Default: "logistic" for two labels, "softmax" for names and for up to 20 recurring integers,
-            otherwise "least_squares".
+            otherwise "least_squares", as always for `ObservedEntries`.
         l2: Weight of the penalty l2/2 ||parameters||^2, which is added to every loss.
         test: Test set: a fraction of the samples, such as 0.2, or a file. A file gets the columns, labels and scales of
             the training set.
@@ -169,6 +171,9 @@ class TableTask(InMemory):
         leave_out = [leave_out] if isinstance(leave_out, str | int) else leave_out
         options: dict[str, Any] = {"target": target, "groups": groups, "encoding": encoding, "delimiter": delimiter}
         options |= {"header": header, "leave_out": leave_out, "missing": missing, "categories": categories}
+        if reads_ratings():
+            objective = objective or "least_squares"
+            options["has_positions"] = True
         if is_per_node_path(path):
             table, targets = self._load_node_tables(path, files, shares, objective, standardize, options, hosting)
         else:
@@ -210,6 +215,7 @@ class TableTask(InMemory):
         stays_sparse = isinstance(table.features, csr_array) and _is_sparse(table.features)
         to_tensor = SparseRows if stays_sparse else _to_dense_tensor
         tensors = {role: (to_tensor(features), labels) for role, (features, labels) in sets.items()}
+        tensors = _convert_positions(tensors)
         super().__init__(tensors["train"], tensors.get("val"), tensors.get("test"), targets.outputs)
         self.groups = _select_groups(table, rows["train"])
         self.test_groups = (
@@ -258,6 +264,7 @@ class TableTask(InMemory):
         if standardize:
             sets, self.standardization = _standardize_sets(sets, first_table.names, add_rows)
         tensors = {role: (_to_dense_tensor(features), labels) for role, (features, labels) in sets.items()}
+        tensors = _convert_positions(tensors)
         train, self.shards = join_node_datasets(TensorDataset(*tensors["train"]), sizes["train"], hosting)
         super().__init__(train.tensors, tensors.get("val"), tensors.get("test"), targets.outputs)
         self.groups = self.test_groups = None
@@ -309,9 +316,9 @@ class TableTask(InMemory):
     @cached_property
     def curvature(self) -> float:
         """The largest eigenvalue of the Hessian of f, with samples weighted equally; only a parabola has one."""
-        if self.shards is not None:
-            raise AttributeError("curvature")
         inputs, targets = self.train.tensors
+        if self.shards is not None or not inputs.is_floating_point():  # integers are positions in a matrix
+            raise AttributeError("curvature")
         weights = torch.full((len(inputs),), 1 / len(inputs), dtype=torch.float64)
         problem = EmpiricalRisk(self._losses, inputs, targets, weights, self.l2)
         if self.objective != "least_squares" or not problem.has_few_columns:
@@ -340,18 +347,20 @@ def read_pairs(
     def join_columns(name: str) -> Any:
         return to_column(np.concatenate([np.asarray(getattr(table, name)) for table in tables.values()]))
 
+    options: dict[str, Any] = {"target": target, "has_positions": reads_ratings()}
+    objective: Name | None = "least_squares" if reads_ratings() else None
     if hosting.size == 1:
-        tables = read_tables(files, target)
+        tables = read_tables(files, **options)
         training = list(tables.values())[:count]
         if (known := unite_categories(training, hosting)) != training[0].categories:
-            tables = read_tables(files, target, known_categories=known)
+            tables = read_tables(files, known_categories=known, **options)
         joined = replace(next(iter(tables.values())), targets=join_columns("targets"), labels=join_columns("labels"))
-        targets = Targets.of(joined, None)
+        targets = Targets.of(joined, objective)
     else:
         paths = list(files.items())
-        tables = read_node_tables(dict(paths[:count]), dict(paths[count:]), hosting, target=target)
+        tables = read_node_tables(dict(paths[:count]), dict(paths[count:]), hosting, **options)
         counted = list(tables.values())[: count if hosting.rank else None]  # held-out sets count once
-        targets = Targets.of_nodes(counted, None, hosting)
+        targets = Targets.of_nodes(counted, objective, hosting)
     return {name: (_to_dense_tensor(t.features), targets.tensor(t, f"{name}: ")) for name, t in tables.items()}
 
 
@@ -407,6 +416,13 @@ def _is_sparse(features: csr_array) -> bool:
 
 def _to_dense_tensor(features: Any) -> Tensor:
     return torch.from_numpy(np.ascontiguousarray(features.toarray() if isinstance(features, csr_array) else features))
+
+
+def _convert_positions(sets: dict[str, Any]) -> dict[str, Any]:
+    """The (inputs, targets) of each set, with integer inputs if they are positions in a matrix."""
+    if not reads_ratings():
+        return sets
+    return {role: (to_positions(inputs), targets) for role, (inputs, targets) in sets.items()}
 
 
 def _select_groups(samples: Table, rows: Any = ...) -> Groups | None:

@@ -9,6 +9,9 @@ import scipy.sparse
 import torch
 from torch import Tensor
 
+_HASH_FACTOR = 0x9E3779B97F4A7C15 - 2**64
+"""2^64 over the golden ratio, as in Fibonacci hashing. Its multiples lie far apart, so pairs do not collide."""
+
 
 class Pattern:
     """The distinct positions of some entries, in row-major order. Rows and columns without an entry are left out.
@@ -25,16 +28,16 @@ class Pattern:
     """
 
     def __init__(self, positions: Sequence[Tensor]) -> None:
-        if any(part.shape[1:] != (2,) or not torch.equal(part.long().to(part), part) for part in positions):
-            raise ValueError("ObservedEntries needs inputs (entries, 2) of whole numbers: the row and the column")
-        pairs = torch.cat([part.long() for part in positions])
-        self._origin = pairs.amin(0)
-        self._width = int(pairs[:, 1].max() - self._origin[1]) + 1
-        self._keys = torch.unique(self._make_keys(pairs))
-        row_ids, self.rows = (self._keys // self._width).unique(return_inverse=True)
-        column_ids, self.columns = (self._keys % self._width).unique(return_inverse=True)
+        pairs = torch.cat([to_positions(part) for part in positions])
+        row_ids, rows = torch.unique(pairs[:, 0], return_inverse=True)
+        column_ids, columns = torch.unique(pairs[:, 1], return_inverse=True)
         self.shape = len(row_ids), len(column_ids)
-        self._csr_index = self.columns.int(), torch.searchsorted(self.rows, torch.arange(len(row_ids) + 1)).int()
+        flat = torch.unique(rows * len(column_ids) + columns)
+        self.rows = flat // len(column_ids)
+        self.columns = flat % len(column_ids)
+        self._pairs = torch.stack([row_ids[self.rows], column_ids[self.columns]], dim=1)
+        self._keys, self._order = _hash_pairs(self._pairs).sort()
+        self._csr_index = self.columns.int(), torch.searchsorted(self.rows, torch.arange(self.shape[0] + 1)).int()
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -48,12 +51,10 @@ class Pattern:
         Raises:
             ValueError: An entry is not stored.
         """
-        pairs = pairs.long().cpu()
-        keys = self._make_keys(pairs)
-        index = torch.searchsorted(self._keys, keys).clamp_(max=len(self) - 1)
-        if not (
-            torch.equal(self._keys[index], keys) and torch.equal(keys % self._width + self._origin[1], pairs[:, 1])
-        ):
+        pairs = to_positions(pairs).cpu()
+        found = torch.searchsorted(self._keys, _hash_pairs(pairs)).clamp_(max=len(self) - 1)
+        index = self._order.index_select(0, found)
+        if not torch.equal(self._pairs.index_select(0, index), pairs):
             raise ValueError("ObservedEntries has only the entries of its task's sets; add others to the test set")
         return index
 
@@ -63,6 +64,28 @@ class Pattern:
         matrix.eliminate_zeros()
         return matrix
 
-    def _make_keys(self, pairs: Tensor) -> Tensor:
-        rows, columns = (pairs - self._origin).unbind(1)
-        return rows * self._width + columns
+
+def _hash_pairs(pairs: Tensor) -> Tensor:
+    """One int64 per pair. The position in the whole matrix would overflow for long IDs."""
+    rows, columns = pairs.unbind(1)
+    return rows * _HASH_FACTOR + columns
+
+
+def to_positions(inputs: Tensor) -> Tensor:
+    """Pairs (entries, 2) of row and column as int64.
+
+    Raises:
+        ValueError: They are not whole numbers, or too large to be exact in their floating-point type.
+    """
+    if inputs.shape[1:] != (2,) or (inputs.is_floating_point() and inputs.frac().any()):
+        raise ValueError(
+            "ObservedEntries needs inputs (entries, 2) of whole numbers: the row and the column, and no other feature"
+        )
+    if inputs.is_floating_point():
+        limit = int(2 / torch.finfo(inputs.dtype).eps)
+        if (inputs.abs() >= limit).any():
+            raise ValueError(
+                f"ObservedEntries gets its positions as {inputs.dtype}, which rounds IDs from {limit:,}; pass them "
+                "as an array of integers"
+            )
+    return inputs.long()

@@ -3,6 +3,7 @@
 from functools import partial
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 
@@ -82,3 +83,54 @@ def test_own_ratings_can_be_integers_with_any_ids():
 def test_what_needs_the_whole_matrix_is_refused(changes):
     with pytest.raises(gs.ConfigError, match="needs the whole matrix"):
         gs.train(ObservedEntries, gs.tasks.MatrixCompletionTask(), **DEFW | changes)
+
+
+def make_ratings(first_id):
+    """Whole stars of 12 users, whose column counts the rows."""
+    rng = np.random.default_rng(0)
+    items = first_id + rng.integers(4, size=12)
+    return pd.DataFrame({"user_id": range(first_id, first_id + 12), "item": items, "stars": rng.integers(1, 6, 12)})
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("first_id", [1, 10**12])
+@pytest.mark.parametrize("form", ["file", "file with a loss", "files", "frame", "frames", "floats", "module"])
+def test_ratings_are_exact_quantities_in_every_form(form, first_id):
+    table = make_ratings(first_id)
+    table.to_csv("ratings.csv", index=False)
+    pairs, stars = table[["user_id", "item"]].to_numpy(), table["stars"].to_numpy()
+    data, arguments = {
+        "file": ("ratings.csv", {"target": "stars"}),
+        "file with a loss": ("ratings.csv", {"target": "stars", "loss": torch.nn.functional.mse_loss}),
+        "files": (gs.per_node(["ratings.csv"]), {"target": "stars"}),
+        "frame": (table, {"target": "stars"}),
+        "frames": (gs.per_node([table]), {"target": "stars"}),
+        "floats": ((pairs.astype(float), stars), {}),
+        "module": (torch.utils.data.TensorDataset(torch.tensor(pairs), torch.tensor(stars)), {}),
+    }[form]
+    model = ObservedEntries() if form == "module" else ObservedEntries
+    results = gs.train(model, data, nodes=1, steps=1, batch_size=None, optimizer=DEFW["optimizer"], **arguments)
+    dense = np.zeros((12, 4))
+    dense[*(pairs - first_id).T] = stars
+    left, _, right = np.linalg.svd(dense)
+    vertex = 50 * np.outer(left[:, 0], right[0])  # the first step has the size 1
+    np.testing.assert_allclose(results.runs[0].parameters()[0], vertex[*(pairs - first_id).T], atol=1e-3)
+
+
+def test_rows_and_columns_may_both_have_long_ids():
+    pairs = torch.tensor([[1, 1], [1, 10**17], [10**17, 1], [10**17 + 1, 10**17 + 1]])
+    assert Pattern([pairs]).locate(pairs.flip(0)).tolist() == [3, 2, 1, 0]
+
+
+@pytest.mark.parametrize(("dtype", "size"), [(torch.float32, 2**24), (torch.float64, 2**53)])
+def test_positions_that_may_be_rounded_are_refused(dtype, size):
+    assert len(Pattern([torch.tensor([[size - 1, 0], [size - 2, 0]], dtype=dtype)])) == 2
+    with pytest.raises(ValueError, match="pass them as an array of integers"):
+        Pattern([torch.tensor([[size + 1, 0]], dtype=dtype)])
+
+
+def test_ratings_that_are_read_as_classes_are_refused():
+    make_ratings(5).to_csv("ratings.csv", index=False)
+    task = gs.tasks.TableTask("ratings.csv", "stars", "softmax", leave_out=[])
+    with pytest.raises(gs.ConfigError, match='objective="least_squares"'):
+        gs.train(ObservedEntries, task, **DEFW)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from gossipsim.data.untouched import release_datasets
+from gossipsim.models.observed_entries import is_observed_entries
 from gossipsim.spec.caller import at_end_of_calls
 from gossipsim.spec.config import ConfigError, RunSpec
 from gossipsim.spec.formulas import uses_seed
@@ -72,7 +73,8 @@ def select_specs(run: RunSpec, *names: str) -> list[object]:
     """The key of a result that depends on the task, the number of nodes, and the named fields of a run."""
     if "network" in names and uses_seed(run.network["topology"]):
         names = (*names, "seed")
-    return [run.task, run.network["nodes"], *(getattr(run, name) for name in names)]
+    reads_ratings = is_observed_entries(run.model)  # the same data then give another task
+    return [run.task, run.network["nodes"], reads_ratings, *(getattr(run, name) for name in names)]
 
 
 def cache_key(key: object) -> str:

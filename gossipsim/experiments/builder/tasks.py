@@ -9,9 +9,11 @@ import torch
 
 from gossipsim.data.in_memory import to_tensor_dataset
 from gossipsim.data.problem import Problem
+from gossipsim.data.ratings import check_ratings, read_as_ratings
 from gossipsim.data.sources import LoaderOrder
 from gossipsim.data.untouched import forget_unopened_datasets
 from gossipsim.experiments.builder.cache import MIB, cache_key, cached, select_specs
+from gossipsim.models.observed_entries import is_observed_entries
 from gossipsim.spec.build import build
 from gossipsim.spec.config import RunSpec
 from gossipsim.tasks.dataset import DatasetTask
@@ -39,11 +41,12 @@ def load_task(run: RunSpec) -> Task:
 
     def build_task() -> Task:
         forget_unopened_datasets()  # those of tasks that have left the cache
-        with seeded_build("task"), get_hosting(run).activate():
+        with seeded_build("task"), get_hosting(run).activate(), read_as_ratings(is_observed_entries(run.model)):
             task: Task = build(run.task, nodes=run.network["nodes"])
             if Problem(task).loaders:
                 task = adapt_loader_task(task, run.network["nodes"])
             check_task(task)
+            check_ratings(task)
             return task
 
     return cached("task", select_specs(run), build_task, estimate_task_bytes)
