@@ -187,7 +187,8 @@ def edge_list(
 
     Text tables are read by these rules:
 
-    - Two columns of integers are always edges. With more columns, add a header such as `source,target,weight`.
+    - Two columns of integers are always edges. A third one holds weights if it has decimals, or if the first column
+      repeats a node. Otherwise, add a header such as `source,target,weight`.
     - An edge list can begin with its number of nodes, or with its numbers of nodes and edges. Any other line with one
       name is a node.
     - If the nodes are numbers, a first line of two words is a header. If they are names, use a common header such as
