@@ -20,7 +20,6 @@ from numbers import Real
 from typing import Any, Protocol, get_args
 
 from gossipsim.spec.annotations import is_count
-from gossipsim.spec.build import iter_nested
 from gossipsim.spec.signature import Problem, read_hints
 from gossipsim.utils.spelling import get_spelling
 from gossipsim.utils.text import Path
@@ -193,13 +192,19 @@ def eval_fraction(value: float | str | ByRound, round_: int, name: str) -> float
 
 
 def _list_formulas(value: object) -> list[str]:
-    return [item for item in iter_nested(value) if is_formula(item)]
+    """The formulas in a value, at any depth. The "name" of a part is text, even if it begins with "="."""
+    if isinstance(value, Mapping):
+        value = [child for key, child in value.items() if key != "name"]
+    if isinstance(value, list):
+        children = (child for child in value if not isinstance(child, int | float))  # most entries of long lists
+        return [formula for child in children for formula in _list_formulas(child)]
+    return [str(value)] if is_formula(value) else []
 
 
 def _replace_formulas(value: Any, replace: Callable[[str], object]) -> Any:
-    """A copy with the result of a function for each formula, at any depth."""
+    """A copy with the result of a function for each formula, at any depth. Names stay as they are."""
     if isinstance(value, Mapping):
-        return {name: _replace_formulas(child, replace) for name, child in value.items()}
+        return {key: child if key == "name" else _replace_formulas(child, replace) for key, child in value.items()}
     if isinstance(value, list):
         return [_replace_formulas(child, replace) for child in value]
     return replace(value) if is_formula(value) else value

@@ -264,3 +264,15 @@ def test_a_file_tunes_the_batch_size_of_one_method_within_the_common_length():
     document["zip"] = {"method": ["plain", "tuned"], "trainer.tune": [None, {"batch_size": [2, 4]}]}
     runs = gs.run(document, processes=1).runs
     assert [(run.last["step"], run.tuned_values.get("batch_size")) for run in runs] == [(3, None), (3, 2), (3, 4)]
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("name", ["=1+1", "=seed"])
+def test_a_name_is_never_a_formula(name):
+    problem = gs.sweep(**{name: PROBLEMS["narrow"]})
+    topology = gs.sweep(**{name: "ring", "other": "complete"})
+    results = gs.minimize(problem=problem, topology=topology, steps=1, engine="loop")
+    assert [(run.labels["task"], run.labels["cell"]) for run in results.runs] == [
+        (name, f"topology={name}"),
+        (name, "topology=other"),
+    ]

@@ -650,7 +650,9 @@ class _Planner(_SectionPlanner):
         swept_parts = [(grid | paired).get(f"network.{part}", [None]) for part in ("topology", "weights")]
         list_sizes = cache(lambda: list_node_counts(*swept_parts))
         for written in iter_cells(grid, paired) if run_count <= MAX_RUNS else ():
-            choice, problems = eval_cell_formulas(written, self.document.value)
+            settings = {place: value for place, value in written.items() if place[1] not in NAMED_AXES}
+            evaluated, problems = eval_cell_formulas(settings, self.document.value)
+            choice = written | evaluated
             self.errors.add_all(self.document.origins, (), problems)
             assignments = self.list_assignments(choice)
             sections, origins, skipped = self.build_sections(
