@@ -255,7 +255,7 @@ def _explain_statistics(cells: Sequence[Cell], metrics: Collection[str]) -> str:
     if not caveat and local and is_led_by_nodes(metrics):
         scope = "" if len(local) == len(cells) else f" in {len(local)} of {len(cells)} entries"
         caveat = f"The {name_statistics(local)} stay on each node{scope}. That alone can make the nodes' models worse."
-    if caveat and any(map(can_average_buffers, local)):
+    if caveat and all(map(can_average_buffers, local)):
         caveat += " The setting average_buffers averages them."
     return caveat
 

@@ -354,10 +354,14 @@ class Results:
         return plot(self, metric, x, ax, colors=colors, records=records, figure=figure, **options)
 
     def protocol(self) -> str:
-        """A paragraph on the tuning: values tried, candidates, metric, seeds and winners; "" if nothing is tuned."""
+        """A paragraph on the tuning: values tried, candidates, metric, seeds and winners.
+
+        If the entries of `method` differ in their strategy, it states that, too. It is "" if neither applies.
+        """
+        from gossipsim.results.report.strategies import describe_strategies
         from gossipsim.results.report.tuning import describe_protocol
 
-        return describe_protocol(self)
+        return f"{describe_protocol(self)} {describe_strategies(self)}".strip()
 
     def compare(self, metric: str, baseline: Baseline) -> Any:
         """Compares each of the :attr:`winners` with the baseline that has the same swept settings, paired by seed.

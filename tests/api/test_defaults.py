@@ -156,9 +156,10 @@ def test_frank_wolfe_without_a_strategy_finds_the_mean(capsys):
 
 @pytest.mark.sampled(0)
 @pytest.mark.parametrize("selection", [None, {"seeds": [7]}])
-def test_only_cells_that_need_it_get_tracking(selection):
-    optimizers = gs.sweep(FW=FRANK_WOLFE, SGD=partial(torch.optim.SGD, lr=gs.tune(0.001, 0.01, 2.0)))
-    results = train(optimizer=optimizers, seeds=[0, 1], steps=40, selection=selection)
+def test_only_methods_that_need_it_get_tracking(selection):
+    methods = gs.sweep(FW={"optimizer": FRANK_WOLFE}, SGD={"optimizer": "SGD", "lr": gs.tune(0.001, 0.01, 2.0)})
+    results = train(method=methods, seeds=[0, 1], steps=40, selection=selection)
+    assert results.protocol().endswith(" FW ran with DeFW; SGD ran with LocalThenGossip.")
     pairs = {(run.spec["optimizer"]["class"], run.spec["strategy"]["class"]) for run in results.runs}
     assert pairs == {
         ("gossipsim.optim.FrankWolfe", "gossipsim.strategies.DeFW"),

@@ -15,6 +15,7 @@ from gossipsim.experiments.builder.trial_rounds import build_nodes, build_trial_
 from gossipsim.nodes.step_clock import OutOfSteps
 from gossipsim.spec.config import ConfigError, Issue, Plan, RunSpec
 from gossipsim.spec.config.origins import config_error
+from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.algorithm import Algorithm
 from gossipsim.trainers.algorithm.buffer_averaging import BY_DEFAULT, CannotAverageBuffers, group_float_buffers
 from gossipsim.trainers.algorithm.rules import PRIVACY
@@ -34,16 +35,40 @@ def averages_buffers_by_default(objects: RunObjects, facts: Facts) -> bool:
     run = objects.run
     if "average_buffers" in run.network:
         return False
-    network = run.network | {"average_buffers": True}
-    algorithm = replace(objects.algorithm, network_spec=network)
+    algorithm = _request_averaging(objects).algorithm
     if not algorithm.averages_buffers or algorithm.find_buffer_obstacle(is_private=PRIVACY in facts.settings):
         return False
     if algorithm.is_isolated or _has_negative_weights(algorithm) or not _has_float_buffers(objects, facts):
         return False
     if has_user_code(run.strategy):  # it is not rehearsed: its rounds leave the buffers alone if they must
         return True
+    return _accepts_averaging(objects, facts)
+
+
+def predict_buffer_averaging(objects: RunObjects, facts: Facts) -> bool | None:
+    """Whether a run with its defaults averages its buffers. None if that has no effect, or if it is turned off."""
+    algorithm = objects.algorithm
+    setting = objects.run.network.get("average_buffers")
+    if setting is False or not isinstance(objects.trainer, SupervisedTrainer) or not facts.model.has_buffers:
+        return None
+    if algorithm.nodes == 1 or algorithm.is_isolated or not _has_float_buffers(objects, facts):
+        return None
+    if algorithm.claims.over == "server":
+        return True
+    if setting == BY_DEFAULT and has_user_code(objects.run.strategy):
+        return _accepts_averaging(objects, facts)
+    return setting is not None
+
+
+def _request_averaging(objects: RunObjects) -> RunObjects:
+    network = objects.run.network | {"average_buffers": True}
+    algorithm = replace(objects.algorithm, network_spec=network)
+    return replace(objects, run=replace(objects.run, network=network), algorithm=algorithm)
+
+
+def _accepts_averaging(objects: RunObjects, facts: Facts) -> bool:
     try:
-        check_buffer_averaging(replace(objects, run=replace(run, network=network), algorithm=algorithm), facts)
+        check_buffer_averaging(_request_averaging(objects), facts)
     except ConfigError:
         return False
     return True

@@ -85,7 +85,7 @@ def probe_with_defaults(run: RunSpec) -> tuple[RunObjects, Facts, list[Choice]]:
 
 def _needs_tracking(objects: RunObjects, facts: Facts) -> bool:
     """Whether the default strategy would lead the optimizer to the wrong point."""
-    if _has_written_strategy(objects.run):
+    if has_written_strategy(objects.run):
         return False
     return misses_optimum(objects.algorithm, facts.optimizer, is_homogeneous=has_alike_gradients(facts))
 
@@ -132,10 +132,11 @@ def show_chosen_strategies(plan: Plan, earlier: Sequence[RunSpec]) -> Plan:
 
 
 def _has_chosen_strategy(run: RunSpec) -> bool:
-    return not _has_written_strategy(run) and run.strategy["class"] != DEFAULT_STRATEGY
+    return not has_written_strategy(run) and run.strategy["class"] != DEFAULT_STRATEGY
 
 
-def _has_written_strategy(run: RunSpec) -> bool:
+def has_written_strategy(run: RunSpec) -> bool:
+    """Whether the user has named the strategy, or has set one of its params."""
     return run.origins.is_written(("strategy",)) or bool(run.origins.list_assigned("strategy"))
 
 

@@ -11,10 +11,19 @@ from typing import Any, NamedTuple
 
 import torch
 
-from gossipsim.experiments.builder.buffer_checks import check_buffer_averaging, warn_buffer_averaging
+from gossipsim.experiments.builder.buffer_checks import (
+    check_buffer_averaging,
+    predict_buffer_averaging,
+    warn_buffer_averaging,
+)
 from gossipsim.experiments.builder.build import CELL, collect_warnings
 from gossipsim.experiments.builder.cache import cached, clear_caches, select_specs
 from gossipsim.experiments.builder.checks import find_errors
+from gossipsim.experiments.builder.comparisons import (
+    find_mixed_buffer_averaging,
+    find_mixed_strategies,
+    may_mix_buffer_averaging,
+)
 from gossipsim.experiments.builder.defaults import (
     Choice,
     apply_choices,
@@ -82,6 +91,7 @@ class _CheckedRun:
     is_as_published: bool = False
     rule_start: tuple[str, float] | None = None  # the unit and the first rate, if the schedule is a rule
     monitoring_note: str | None = None
+    averages_buffers: bool | None = None  # None if it does not matter for a comparison
 
 
 def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
@@ -113,6 +123,8 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
             errors.blame_run(run.title)
             checked.append(outcome or _CheckedRun(loaded or run, ()))
         plan = _complete_plan(plan, checked, checker.fork_problem)
+        if not errors:
+            errors.extend(_find_mixed_defaults(checked, earlier))
         plan = show_chosen_strategies(plan, earlier)
         if plan.rank_by and not errors:
             plan = request_metrics(plan)
@@ -129,6 +141,13 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
     # One line stands for all of these, so neither later stages nor stored runs repeat them.
     covered = _collect_wrong_points(checked, plan.expected_warnings)
     return CheckedPlan(replace(plan, expected_warnings=plan.expected_warnings.union(covered)), warnings)
+
+
+def _find_mixed_defaults(outcomes: Sequence[_CheckedRun], earlier: Sequence[RunSpec]) -> Iterator[Issue]:
+    yield from find_mixed_strategies([*earlier, *(outcome.run for outcome in outcomes)])
+    averaging = [outcome.run for outcome in outcomes if outcome.averages_buffers is True]
+    local = [outcome.run for outcome in outcomes if outcome.averages_buffers is False]
+    yield from find_mixed_buffer_averaging(averaging, local)
 
 
 def _complete_run(run: RunSpec) -> RunSpec:
@@ -233,6 +252,7 @@ class _RunChecker:
     def __init__(self, plan: Plan) -> None:
         self.fork_problem: str | None = None
         self._plan = plan
+        self._compares_buffers = may_mix_buffer_averaging(plan.runs)
         self._cell: list[object] = []
         self._probed: tuple[RunObjects, Facts] | None = None
         self._choices: list[Choice] = []
@@ -284,6 +304,7 @@ class _RunChecker:
             is_as_published=all(warning.kind != VARIANT_WARNING for warning in warnings),
             rule_start=rule_start,
             monitoring_note=describe_monitoring(objects, facts),
+            averages_buffers=predict_buffer_averaging(objects, facts) if self._compares_buffers else None,
         )
 
 

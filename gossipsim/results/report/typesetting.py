@@ -88,13 +88,10 @@ def write_paper_tables(results: Results, metric: str | None = None) -> list[Path
                 written.append(path.with_name(path.name + suffix))  # with_suffix would take part of a name with a dot
                 write_text(written[-1], text)
     if protocol := results.protocol():
-        winners = tabulate_winners(results)
-        texts = {
-            "protocol.tex": escape_latex(protocol),
-            "protocol.md": escape_markdown(protocol),
-            "winners.tex": _format_winners_latex(winners),
-            "winners.md": _format_winners_markdown(winners),
-        }
+        texts = {"protocol.tex": escape_latex(protocol), "protocol.md": escape_markdown(protocol)}
+        if results.selections:
+            winners = tabulate_winners(results)
+            texts |= {"winners.tex": _format_winners_latex(winners), "winners.md": _format_winners_markdown(winners)}
         for name, text in texts.items():
             written.append(results.directory / "tables" / name)
             written[-1].parent.mkdir(exist_ok=True)
