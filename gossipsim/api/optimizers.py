@@ -24,8 +24,10 @@ from gossipsim.spec.short_names import expand_short_name
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.trials import TRIAL_ERRORS, trial_mode
 
-DEFAULT_OPTIMIZER = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": AUTO}}
-"""The default optimizer."""
+DEFAULT_OPTIMIZER = {"class": "torch.optim.SGD", "params": {"momentum": AUTO}}
+"""The default optimizer. Its momentum and its rate depend on the strategy of each cell."""
+
+TORCH_SGD_LR = 0.001
 
 
 def choose_optimizer(optimizer: Any, schedule: Any, lr: Any) -> Any:
@@ -71,6 +73,13 @@ def optimizer_to_spec(optimizer: Any, lr: Any, models: list[Any], users: list[An
         if name is None and "name" in spec:
             spec["name"] = re.sub(r"\blr=[^,)]+", f"lr={lr}", spec["name"])
     return to_full_spec(spec)
+
+
+def keep_rate_of_object(spec: dict[str, Any]) -> dict[str, Any]:
+    """The spec of an SGD object omits PyTorch's default rate. It needs that rate, or it would get ours."""
+    if isinstance(spec["class"], OptimizerPath) and spec["class"] == "torch.optim.SGD":
+        return spec | {"params": {"lr": TORCH_SGD_LR} | spec["params"]}
+    return spec
 
 
 def _optimizer_to_partial(optimizer: Any, models: list[Any], users: list[Any]) -> functools.partial[Any] | None:

@@ -11,7 +11,7 @@ from typing import Any, Literal, Unpack
 
 from gossipsim.api.axes import advise_problems, write_study
 from gossipsim.api.calls import Call, Draft, SharedOptions, begin_call, collect_view_options, takes_shared_options
-from gossipsim.api.optimizers import add_schedule, choose_optimizer, optimizer_to_spec
+from gossipsim.api.optimizers import add_schedule, choose_optimizer, keep_rate_of_object, optimizer_to_spec
 from gossipsim.experiments.arguments import (
     AugmentLike,
     DataLike,
@@ -143,8 +143,10 @@ def train(
     Training:
         optimizer: Optimizer, its class, or a function that creates it from the parameters. If the argument of that
             function is called `model`, it gets the model instead. None: SGD with lr=0.05 and momentum=0.9, or
-            without momentum for a strategy that needs plain steps, such as `DmSGD` or `Scaffnew`.
-        lr: Learning rate, which overrides the one in `optimizer`. :func:`tune` selects the best of several.
+            without momentum for a strategy that needs plain steps, such as `DmSGD`. `Scaffnew` and `LTADMM` have no
+            momentum of their own either, and get lr=0.5.
+        lr: Learning rate, which overrides the one in `optimizer`. :func:`tune` selects the best of several. SGD
+            that is given by name or class without a rate gets 0.05.
         schedule: A learning-rate multiplier as a function of the step k = 0, 1, ..., such as
             `lambda k: 1 / (k + 1) ** 0.5`. Or an lr_scheduler, or a function or class that creates one from an
             optimizer.
@@ -309,6 +311,8 @@ def _make_task_entry(arguments: Mapping[str, Any]) -> dict[str, Any]:
     for value in expand_sweep(arguments["optimizer"]):
         for scheduler in schedules:
             optimizer = optimizer_to_spec(choose_optimizer(value, scheduler, lr), lr, specs, [model, functions])
+            if lr is None:
+                optimizer = keep_rate_of_object(optimizer)
             is_baseline = has_schedule and split_name(scheduler)[0] is None
             optimizers.append(add_schedule(optimizer, scheduler, None if is_baseline else arguments["schedule_every"]))
     names = ("test", "val", "input", "target", *_FUNCTION_ARGUMENTS, "tokenizer", "max_length")

@@ -46,6 +46,7 @@ class LTADMM:
     """
 
     plain_steps = True  # a momentum makes its local solver overshoot
+    _default_lr = 0.5  # steps as long as those of the default optimizer with its momentum: 0.05 / (1 - 0.9)
 
     def __init__(self, local_steps: Steps = 10, penalty: Positive = 0.5) -> None:
         self.local_steps, self.penalty = local_steps, penalty

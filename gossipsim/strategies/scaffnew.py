@@ -55,6 +55,7 @@ class Scaffnew:
     """
 
     plain_steps = True  # its correction assumes that a step is lr times the gradient
+    _default_lr = 0.5  # steps as long as those of the default optimizer with its momentum: 0.05 / (1 - 0.9)
 
     def __init__(
         self, probability: Fraction = 0.1, over: Over = "graph", *, collective: Collective | None = None

@@ -271,7 +271,6 @@ def test_results_convert_to_table_frame_and_figure() -> None:
             },
             [
                 "leave out the softmax",
-                " SGD has no lr and takes PyTorch's 0.001",
                 "all seeds start from the weights of this model",
             ],
         ),

@@ -14,9 +14,10 @@ from gossipsim.experiments.builder.probe import probe
 from gossipsim.experiments.builder.schedules import lacks_scheduler_unit
 from gossipsim.experiments.builder.warnings import has_alike_gradients
 from gossipsim.network import Links
-from gossipsim.optim.scion import DEFAULT_LR
+from gossipsim.optim import scion
 from gossipsim.results.cells import read_local_nodes
 from gossipsim.spec.config import Issue, Plan, RunSpec
+from gossipsim.spec.config.expansion import DEFAULT_LR
 from gossipsim.spec.config.models import DEFAULT_STRATEGY
 from gossipsim.spec.config.names import format_spec
 from gossipsim.spec.config.origins import config_error, config_errors_at
@@ -59,11 +60,12 @@ def apply_choices(run: RunSpec, choices: Iterable[Choice]) -> RunSpec:
 
 def probe_with_defaults(run: RunSpec) -> tuple[RunObjects, Facts, list[Choice]]:
     """Like :func:`probe`, with the defaults that change how the parts are built."""
-    choices = _choose_schedule_unit(run)
+    rate = _choose_rate(run)
+    choices = rate + _choose_schedule_unit(run)
     objects, facts = probe(apply_choices(run, choices))
-    if choices and facts.epoch_length == 1:  # both units are the same
-        choices = []
-        objects, facts = probe(run)
+    if choices != rate and facts.epoch_length == 1:  # both units of a schedule are the same
+        choices = rate
+        objects, facts = probe(apply_choices(run, choices))
     if _needs_tracking(objects, facts):
         path = recommend_for_lmo(objects.algorithm, facts.optimizer, facts.settings)
         if path is not None:
@@ -140,6 +142,13 @@ def has_written_strategy(run: RunSpec) -> bool:
     return run.origins.is_written(("strategy",)) or bool(run.origins.list_assigned("strategy"))
 
 
+def _choose_rate(run: RunSpec) -> list[Choice]:
+    """SGD without a rate gets the rate of the default optimizer. With PyTorch's 0.001, most models stay at chance."""
+    if run.optimizer["class"] != "torch.optim.SGD" or "lr" in run.optimizer["params"]:
+        return []
+    return [Choice(("optimizer", "params", "lr"), DEFAULT_LR, f"SGD takes lr={DEFAULT_LR}; set lr to change it")]
+
+
 def _choose_schedule_unit(run: RunSpec) -> list[Choice]:
     """A schedule that takes its length from a run of steps counts steps."""
     if not lacks_scheduler_unit(run) or not get_class_attribute(run.optimizer["schedule"], "spans_run"):
@@ -186,7 +195,7 @@ def list_taken_defaults(objects: RunObjects, facts: Facts) -> Iterator[Choice]:
     run = objects.run
     algorithm = objects.algorithm
     is_scion = run.optimizer["class"] in ("gossipsim.optim.Scion", "gossipsim.optim.UnconstrainedScion")
-    if is_scion and "lr" not in run.optimizer["params"] and facts.optimizer.lr not in (None, DEFAULT_LR):
+    if is_scion and "lr" not in run.optimizer["params"] and facts.optimizer.lr not in (None, scion.DEFAULT_LR):
         note = f"{facts.optimizer.name} takes lr={facts.optimizer.lr:.3g} from its recipe; set lr to change it"
         yield Choice(("optimizer", "params", "lr"), facts.optimizer.lr, note)
 

@@ -15,7 +15,6 @@ from gossipsim.experiments.builder.facts import Facts
 from gossipsim.experiments.builder.schedules import ScheduleTrace
 from gossipsim.network import Network
 from gossipsim.results.metrics import get_base_metric, get_node_prefix
-from gossipsim.spec.built import OptimizerPath
 from gossipsim.spec.config import Issue, RunSpec
 from gossipsim.spec.config.origins import abbreviate_names
 from gossipsim.strategies import AllReduce, Claims, PowerSGD, convergence_rate, stability_limit
@@ -300,15 +299,10 @@ def _warn_outputs(name: str, facts: Facts) -> Iterator[Issue]:
 
 
 def _warn_learning_rate(algorithm: Algorithm, optimizer: Mapping[str, Any], curvature: float | None) -> Iterator[str]:
-    """A missing learning rate of SGD, or one that is unstable on quadratics with the task's curvature."""
+    """A learning rate of SGD that is unstable on quadratics with the task's curvature."""
     if optimizer["class"] != "torch.optim.SGD":
         return
     params = optimizer.get("params", {})
-    if "lr" not in params and curvature != 0 and not isinstance(optimizer["class"], OptimizerPath):
-        yield WarningText(
-            "default-step-size",
-            "torch.optim.SGD has no lr and takes PyTorch's 0.001, which is small for most models: set it",
-        )
     characteristic = algorithm.claims.characteristic
     if curvature is None or characteristic is None or params.get("momentum") or "schedule" in optimizer:
         return

@@ -357,8 +357,9 @@ def _list_methods(optimizers: list[Component], strategies: list[Component], trai
     plain_steps = needs_plain_steps(strategies[0].spec)
     resolved = []
     for part in optimizers:
-        spec = resolve_momentum(part.spec, plain_steps=plain_steps)
-        display_spec = resolve_momentum(part.display_spec, plain_steps=plain_steps)
+        lr = _choose_rate(part.spec, strategies[0].spec)
+        spec = resolve_momentum(part.spec, plain_steps=plain_steps, lr=lr)
+        display_spec = resolve_momentum(part.display_spec, plain_steps=plain_steps, lr=lr)
         resolved.append(replace(part, spec=spec, display_spec=display_spec))
     return [
         _Method(optimizer, strategy, trainer, family)
@@ -549,6 +550,7 @@ def find_tuning(spec: Any, path: Keys = ()) -> Iterator[tuple[Keys, Any]]:
 
 AUTO = "auto"
 DEFAULT_MOMENTUM = 0.9
+DEFAULT_LR = 0.05
 
 
 def has_auto_momentum(optimizer: Any) -> bool:
@@ -559,25 +561,58 @@ def has_auto_momentum(optimizer: Any) -> bool:
     return is_built_in and optimizer["params"].get("momentum") == AUTO
 
 
-def resolve_momentum(optimizer: Any, *, plain_steps: bool) -> Any:
-    """The spec with a momentum of 0.9 in place of "auto", or with none for a strategy that needs plain steps."""
+def resolve_momentum(optimizer: Any, *, plain_steps: bool, lr: float | None = None) -> Any:
+    """The spec with a momentum of 0.9 in place of "auto", or with none for a strategy that needs plain steps.
+
+    Args:
+        lr: The rate to add, if the optimizer has none.
+    """
     if not has_auto_momentum(optimizer):
         return optimizer
-    resolved = {**optimizer, "params": {**optimizer["params"], "momentum": DEFAULT_MOMENTUM}}
-    label = f", momentum={DEFAULT_MOMENTUM}"
+    settings = {} if lr is None else {"lr": lr}
+    if not plain_steps:
+        settings["momentum"] = DEFAULT_MOMENTUM
+    params = optimizer["params"] | settings
     if plain_steps:
-        del resolved["params"]["momentum"]
-        label = ""
+        del params["momentum"]
+    if "lr" in params:  # labels begin with it
+        params = {"lr": params["lr"]} | params
+    resolved = {**optimizer, "params": params}
     if resolved.get("name"):
-        resolved["name"] = resolved["name"].replace(f", momentum={AUTO}", label)
+        resolved["name"] = _replace_auto_momentum(resolved["name"], settings)
     return resolved
 
 
+def _replace_auto_momentum(name: str, settings: Mapping[str, float]) -> str:
+    """A display name with these settings in place of the momentum.
+
+    >>> _replace_auto_momentum("SGD(momentum=auto, schedule=cosine)", {})
+    'SGD(schedule=cosine)'
+    """
+    entry = f"momentum={AUTO}"
+    if settings:
+        return name.replace(entry, ", ".join(f"{key}={value}" for key, value in settings.items()))
+    return name.replace(f", {entry}", "").replace(f"{entry}, ", "").replace(f"({entry})", "")
+
+
+def _choose_rate(optimizer: Any, strategy: str | Mapping[str, Any]) -> float | None:
+    """The rate of SGD with the momentum "auto"; None for other optimizers, and if the rate is written."""
+    if not has_auto_momentum(optimizer) or optimizer["class"] != "torch.optim.SGD" or "lr" in optimizer["params"]:
+        return None
+    rate: float = getattr(_find_strategy_class(strategy), "_default_lr", DEFAULT_LR)
+    return rate
+
+
 def needs_plain_steps(strategy: str | Mapping[str, Any]) -> bool:
-    """Whether a strategy declares `plain_steps`. It is not built: a function counts as the class that it returns."""
+    """Whether a strategy declares `plain_steps`."""
+    return bool(getattr(_find_strategy_class(strategy), "plain_steps", False))
+
+
+def _find_strategy_class(strategy: str | Mapping[str, Any]) -> object:
+    """The strategy is not built: a function counts as the class that it returns."""
     path = strategy if isinstance(strategy, str) else strategy["class"]
     target = getattr(path, "value", None) or locate_or_none(path)
     if inspect.isfunction(target):
         returned = target.__annotations__.get("return")
-        target = inspect.unwrap(target).__globals__.get(returned) if isinstance(returned, str) else returned
-    return bool(getattr(target, "plain_steps", False))
+        return inspect.unwrap(target).__globals__.get(returned) if isinstance(returned, str) else returned
+    return target

@@ -20,10 +20,9 @@ def test_an_optimizer_object_has_its_rate_even_if_that_is_the_default():
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
     given = gs.train(model, PAIR, optimizer=optimizer, nodes=2, steps=1, engine="loop", name="given").runs[0]
-    named = gs.train(model, PAIR, optimizer="SGD", nodes=2, steps=1, engine="loop", name="named").runs[0]
-    assert "has no lr" not in str(given.summary)
-    assert "has no lr" in str(named.summary)
+    named = gs.train(model, PAIR, optimizer="SGD", lr=1e-3, nodes=2, steps=1, engine="loop", name="named").runs[0]
     assert given.key == named.key
+    assert given.spec["optimizer"]["params"] == {"lr": 1e-3}
 
 
 def test_worker_init_fn_gets_a_note(capsys):
