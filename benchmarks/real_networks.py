@@ -63,7 +63,7 @@ METHODS = (
     DDP,
     ALL_REDUCE,
     Method("D-PSGD", spec("gossipsim.strategies.LocalAndGossip"), 3, 15),
-    Method("CHOCO, top 1 %", spec("gossipsim.strategies.CHOCO", compressor=TOP_1_PERCENT), 10, 60),
+    Method("CHOCO, top 1 %", spec("gossipsim.strategies.CHOCO", compressor=TOP_1_PERCENT, gamma=0.1), 10, 60),
     Method("DiLoCo", spec("gossipsim.strategies.DiLoCo", local_steps=LOCAL_STEPS), LOCAL_STEPS, 2 * LOCAL_STEPS),
 )
 

@@ -74,12 +74,13 @@ STRATEGIES: dict[str, Any] = {
         "class": "gossipsim.strategies.CHOCO",
         "params": {
             "compressor": {"class": "gossipsim.compression.TopK", "params": {"fraction": 0.3}},
+            "gamma": 0.2,
             "mix_first": True,
         },
     },
     "CHOCO, top-k": {
         "class": "gossipsim.strategies.CHOCO",
-        "params": {"compressor": {"class": "gossipsim.compression.TopK", "params": {"fraction": 0.3}}},
+        "params": {"compressor": {"class": "gossipsim.compression.TopK", "params": {"fraction": 0.3}}, "gamma": 0.2},
     },
 }
 

@@ -17,19 +17,14 @@ delta) ||x||^2 in expectation. One node: S = Xhat, bitwise identical to the plai
 The consensus step gamma. If it is too large for Q, the estimates fall behind and the iteration diverges.
 
     proved     rho^2 delta/(16 rho + rho^2 + 4 beta^2 + 2 rho beta^2 - 8 rho delta), rho = 1 - slem, beta = ||I - W||_2
-    default    delta/(2 - delta)
 
-The delta of Sign, 1/d, is too small to be useful: set gamma to 0.1 to 0.5.
+That bound is too small to be useful, so gamma must be set or tuned. Try 0.1 for the top 1%, and 0.1 to 0.5 for Sign.
 
 Source: Koloskova, Stich and Jaggi, "Decentralized Stochastic Optimization and Gossip Algorithms with Compressed
 Communication", ICML 2019, algorithm 2, theorem 2 for gamma, and the appendix for the memory-efficient form.
 
 Notes:
     Xhat - S is summed in float64, so rounding does not move the mean. Messages keep the type of X.
-
-    The default gamma solves E(1 - gamma beta T)^2 = 1 for beta = 2, the largest possible. T is the number of rounds
-    between two messages about an entry, geometric with mean 1/delta as RandK's are. That gives 1 for Q = I, and half of
-    delta if that is small.
 
     In pure gossip (d = 400, eight graphs with beta from 1 to 1.9), RandK diverged from 1.25 to 2 delta on, and scaled
     QSGD(1) from 2 to 4 delta. TopK and LowRank, whose delta is a bound on the worst row, did so from 3 to 20 delta. The
@@ -52,12 +47,13 @@ class CHOCO:
 
     Args:
         compressor: Compressor Q, such as ``{"class": "gossipsim.compression.TopK", "params": {"fraction": 0.01}}``.
-        gamma: Consensus step size: a number, a formula or a function of the round. Default: delta/(2 - delta).
+        gamma: Consensus step size: a number, a formula or a function of the round. It is required, unless the
+            compressor loses nothing; the default is then 1.
         local_steps: Optimizer steps between two exchanges, or a rule such as `GrowingSteps`.
         mix_first: Whether the consensus step precedes the compression, as in the authors' code for deep learning.
 
     Raises:
-        ValueError: in `init`, if the compressor is not a contraction.
+        ValueError: in `init`, if the compressor is not a contraction, or if gamma is missing.
     """
 
     def __init__(
@@ -77,7 +73,7 @@ class CHOCO:
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
         has_own_round = type(self).round is not CHOCO.round or is_wrapped(self, nodes)
-        self._gossip.init(nodes, "CHOCO", has_own_round=has_own_round)
+        self._gossip.init(nodes, "CHOCO", has_own_round=has_own_round, needs_gamma=True)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         nodes.repeat(nodes.descend, steps_of(self.local_steps, mix.round))

@@ -21,7 +21,12 @@ NEEDS = frozenset({"connected", "doubly_stochastic", "symmetric", "static", "rel
 
 
 def default_gamma(delta: float) -> float:
-    """The consensus step size for a compressor with the contraction delta."""
+    """The consensus step size for a compressor with the contraction delta.
+
+    It solves E(1 - gamma beta T)^2 = 1 for beta = ||I - W||_2 = 2, the largest possible. T is the number of rounds
+    between two messages about an entry, geometric with mean 1/delta as RandK's are. That gives 1 without compression,
+    and half of delta if that is small.
+    """
     return delta / (2 - delta)
 
 
@@ -34,6 +39,15 @@ def require_contraction(compressor: Compressor, d: int, shapes: Sequence[torch.S
             f"{method} would diverge; set unbiased to {spell_value(False)}, or send more entries"
         )
     return delta
+
+
+def require_gamma(gamma: Gamma, delta: float, nodes: int) -> None:
+    """Raises ValueError if CHOCO lacks a gamma that matters. A gamma that is safe for every row hardly mixes them."""
+    if gamma is None and delta < 1 and nodes > 1:
+        raise ValueError(
+            "CHOCO with a compressor needs gamma, its consensus step size; set it, or tune it between 0.03 and 1: "
+            "0.1 suits the top 1% of the entries, and 1 suits 8 bits"
+        )
 
 
 class ErrorFeedback:
@@ -54,14 +68,17 @@ class ErrorFeedback:
             )
         self.compressor, self._gamma, self._default = compressor, gamma, 0.0
 
-    def init(self, nodes: Nodes, method: str, *, has_own_round: bool = True) -> None:
+    def init(self, nodes: Nodes, method: str, *, has_own_round: bool = True, needs_gamma: bool = False) -> None:
         """Computes the default of gamma. Raises ValueError if the compressor is not a contraction.
 
         Args:
             has_own_round: Whether the round is the user's. Noticing its writes takes another matrix of rows.
+            needs_gamma: Whether a missing gamma is an error, unless the compressor loses nothing.
         """
         self._has_own_round = has_own_round
         delta = require_contraction(self.compressor, nodes.X.shape[1], nodes.shapes, method)
+        if needs_gamma:
+            require_gamma(self._gamma, delta, nodes.world.nodes)
         self._default = default_gamma(delta)
 
     @contextmanager

@@ -32,7 +32,8 @@ class MoTEF:
 
     Args:
         compressor: Compressor Q, a contraction. Default: no compression.
-        gamma: Consensus step size: a number, a formula or a function of the round. Default: as for `CHOCO`.
+        gamma: Consensus step size: a number, a formula or a function of the round. Default: delta/(2 - delta),
+            for the contraction delta of the compressor.
         momentum: Momentum mu of the tracked gradients. 0 is BEER.
     """
 

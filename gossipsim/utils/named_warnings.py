@@ -157,7 +157,7 @@ WARNINGS = {
         "These parts do not form the published method.", "Use the parts that the message names, or report a variant."
     ),
     "default-step-size": Explanation(
-        "A default `lr` or `gamma` probably does not suit this run.", "Set it, or tune it."
+        "The default `gamma` of `MoTEF` hardly mixes the nodes in this run.", "Set it, or tune it."
     ),
     "unstable-step": Explanation(
         "The step size or the mixing weights are outside the stable range.",

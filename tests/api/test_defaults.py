@@ -47,7 +47,38 @@ def test_configuration_of_a_call_makes_the_same_choice_of_momentum():
     options = {"strategy": gs.sweep("DSGD", "Scaffnew"), "nodes": 3, "steps": 30, "eval_every": None}
     results = gs.train("LogisticRegression", "DigitsSupervisedTask", **options)
     planned = gs.spec.config.plan(results.config())
-    assert [run.optimizer["params"] for run in planned.runs] == [{"lr": 0.05, "momentum": 0.9}, {"lr": 0.05}]
+    assert [run.optimizer["params"] for run in planned.runs] == [{"lr": 0.05, "momentum": 0.9}, {"lr": 0.5}]
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    ("options", "label", "lr"),
+    [
+        ({"optimizer": "SGD"}, "SGD", 0.05),
+        ({"optimizer": torch.optim.SGD, "strategy": "LTADMM"}, "SGD", 0.05),
+        ({"optimizer": partial(torch.optim.SGD, momentum=0.5)}, "SGD(momentum=0.5)", 0.05),
+        ({"strategy": "LTADMM"}, "SGD(lr=0.5)", 0.5),
+        ({"strategy": gs.strategies.Scaffnew(1.0)}, "SGD(lr=0.5)", 0.5),
+        ({"strategy": "LTADMM", "lr": 0.05}, "SGD(lr=0.05)", 0.05),
+        ({"strategy": "LTADMM", "overrides": {"optimizer.params.lr": 0.05}}, "SGD(lr=0.05)", 0.05),
+        ({"overrides": {"optimizer.params.lr": 0.1}}, "SGD(lr=0.1, momentum=0.9)", 0.1),
+    ],
+)
+def test_rate_of_the_first_step(options, label, lr):
+    (run,) = gs.train(make_zero_model, gs.per_node(SITES), steps=1, eval_every=None, **options).runs
+    assert run.parameters().mean() == pytest.approx(2 * lr)  # the mean gradient at zero is -2
+    assert (run.labels["optimizer"], run.spec["optimizer"]["params"]["lr"]) == (label, lr)
+
+
+def test_choco_needs_gamma_if_its_compressor_loses_anything():
+    def run_choco(compressor, **options):
+        strategy = gs.strategies.CHOCO(compressor)
+        return gs.train("LogisticRegression", "DigitsSupervisedTask", strategy=strategy, steps=1, **options).runs[0]
+
+    with pytest.raises(gs.ConfigError, match="strategy: CHOCO with a compressor needs gamma"):
+        run_choco(gs.compression.TopK(0.01))
+    assert run_choco(gs.compression.TopK(0.01), nodes=1).status == "complete"
+    assert run_choco(gs.compression.Identity(), nodes=2).status == "complete"
 
 
 def minimize(**options):

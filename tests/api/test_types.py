@@ -37,7 +37,7 @@ class MyGossip:
 data = TensorDataset(torch.randn(8, 2), torch.arange(8))
 model = Net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-strategies = gs.sweep(MyGossip(), "GradientTracking", choco=gs.strategies.CHOCO(gs.compression.TopK(0.1)))
+strategies = gs.sweep(MyGossip(), "GradientTracking", choco=gs.strategies.CHOCO(gs.compression.TopK(0.1), 0.4))
 
 results = gs.train(Net, data, test=0.2, strategy=strategies, epochs=gs.sweep(1, 2), seeds=range(3), jobs=2)
 trained: nn.Module = results.model()

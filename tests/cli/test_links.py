@@ -23,7 +23,7 @@ def _model(name: str, **params: Any) -> dict[str, Any]:
 
 CHOCO = {
     "class": "gossipsim.strategies.choco.CHOCO",
-    "params": {"compressor": {"class": "gossipsim.compression.TopK", "params": {"fraction": 0.5}}},
+    "params": {"compressor": {"class": "gossipsim.compression.TopK", "params": {"fraction": 0.5}}, "gamma": 0.4},
 }
 MIXED = _with_links(absences=[{"nodes": [1], "back": 3}])
 MIXED["trainer"] = with_params(MIXED["trainer"], optimizer_state="mixed")

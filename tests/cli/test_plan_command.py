@@ -300,7 +300,7 @@ def test_foreign_trainer_has_a_total_if_it_has_steps(place: Workplace, steps: in
 @pytest.mark.parametrize("strategy", ["CHOCO", "MoTEF", "BEER"])
 def test_plan_refuses_a_compressor_without_contraction_and_names_its_cell(strategy: str, place: Workplace) -> None:
     grid = {"strategy.params.compressor.params.levels": [127, 1]}
-    place.write("c.json", config(strategy=spec(strategy, compressor=spec("QSGD", levels=3)), grid=grid))
+    place.write("c.json", config(strategy=spec(strategy, compressor=spec("QSGD", levels=3), gamma=0.5), grid=grid))
     outcome = place.call("plan", "c.json")
     assert outcome.code == 2
     assert outcome.err.count("QSGD is not a contraction") == 1

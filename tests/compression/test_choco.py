@@ -202,7 +202,7 @@ def test_exchanges_keep_the_mean_and_reach_it(name: str, tmp_path: Path) -> None
 
 
 def test_choco_without_compression_is_local_steps_then_gossip(tmp_path: Path) -> None:
-    choco = _config(tmp_path, "star", {"compressor": _spec("Identity")})  # gamma = delta/(2 - delta) = 1
+    choco = _config(tmp_path, "star", {"compressor": _spec("Identity")})  # gamma = 1
     plain = choco | {"strategy": "gossipsim.strategies.LocalThenGossip"}
     found, expected = (testing.rounds.trajectory(Parts(plan(config).runs[0]), 40) for config in (choco, plain))
     assert np.abs(np.stack(found) - np.stack(expected)).max() <= 1e-12
@@ -289,20 +289,18 @@ def test_the_proved_gamma_has_the_proved_rate(spec: dict[str, Any], delta: float
 @pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("spec", "default", "too_large"),
+    ("spec", "safe", "too_large"),
     [
         (_spec("RandK", k=2), 1 / 11, 0.8),
         (_spec("TopK", k=2), 1 / 11, 1.0),
     ],
 )
-def test_a_gamma_that_is_too_large_diverges_and_the_default_does_not(
-    spec: dict[str, Any], default: float, too_large: float, tmp_path: Path
+def test_a_gamma_that_is_too_large_diverges_and_a_safe_one_does_not(
+    spec: dict[str, Any], safe: float, too_large: float, tmp_path: Path
 ) -> None:
-    gossip = _Gossip(tmp_path, "ring", {"compressor": spec})
-    same = _Gossip(tmp_path, "ring", {"compressor": spec, "gamma": default})
+    gossip = _Gossip(tmp_path, "ring", {"compressor": spec, "gamma": safe})
     diverging = _Gossip(tmp_path, "ring", {"compressor": spec, "gamma": too_large})
     start = gossip.consensus
-    assert torch.equal(gossip.run_round(), same.run_round())
     for _ in range(90):
         gossip.run_round()
         diverging.run_round()

@@ -30,7 +30,7 @@ CASES = {
     "outer optimizer": {
         "strategy": gs.strategies.DiLoCo(2, outer_optimizer=lambda model: torch.optim.Adam(model.parameters()))
     },
-    "CHOCO": {"strategy": gs.strategies.CHOCO(compressor=TopK(fraction=0.3))},
+    "CHOCO": {"strategy": gs.strategies.CHOCO(compressor=TopK(fraction=0.3), gamma=0.2)},
     "quantization": {"compression": QSGD(levels=4)},
 }
 

@@ -131,7 +131,7 @@ def list_cases() -> dict[str, Case]:
     compressing = [make_strategy(name, local_steps=2) for name in ("FedAvg", "SCAFFOLD", "DiLoCo")]
     compressing += [make_strategy("LocalThenGossip"), make_strategy("AllReduce")]
     for name, compressor in COMPRESSORS.items():
-        cases[f"CHOCO with {name}"] = Case(make_strategy("CHOCO", compressor=compressor))
+        cases[f"CHOCO with {name}"] = Case(make_strategy("CHOCO", compressor=compressor, gamma=0.1))
         for strategy in compressing:
             cases[f"{name_strategy(strategy)} with {name}"] = Case(strategy, compressor)
     cases["LocalThenGossip with buffers"] = Case(make_strategy("LocalThenGossip"), average_buffers=True)

@@ -195,7 +195,7 @@ def test_decentralized_refuses_a_pattern_without_a_match():
         digits("GradientTracking"),
         digits("SCAFFOLD", local_steps=2, participation=0.7),
         digits("DiLoCo", local_steps=2, outer_optimizer=spec("torch.optim.Adam", lr=0.01)),
-        digits("CHOCO", compressor=spec("gossipsim.compression.TopK", fraction=0.5)),
+        digits("CHOCO", compressor=spec("gossipsim.compression.TopK", fraction=0.5), gamma=0.3),
     ],
     ids=lambda document: document["strategy"]["class"].rpartition(".")[2],
 )

@@ -192,7 +192,8 @@ def test_a_subclass_that_wraps_descend_sees_every_step(name, tmp_path, monkeypat
             assert nodes.rows("calls", 1).unique().tolist() == [nodes.step]
 
     monkeypatch.chdir(tmp_path)
-    params = {"StreamingDiLoCo": {"fragments": 1, "delay": 3}, "CHOCO": {"compressor": Sign()}}.get(name, {})
+    required = {"StreamingDiLoCo": {"fragments": 1, "delay": 3}, "CHOCO": {"compressor": Sign(), "gamma": 0.1}}
+    params = required.get(name, {})
     data, strategy = (torch.eye(4), torch.arange(4) % 2), Noting(local_steps=5, **params)
     (run,) = gossipsim.train(nn.Linear(4, 2), data, nodes=3, processes=1, steps=10, strategy=strategy).runs
     assert run.status == "complete", run.error

@@ -138,7 +138,7 @@ def build_strategy(options):
     if name in PAPERS:
         return build_paper_example(name)
     if name == "CHOCO":
-        return gs.strategies.CHOCO(gs.compression.TopK(0.25))
+        return gs.strategies.CHOCO(gs.compression.TopK(0.25), gamma=0.2)
     return gs.strategies.ClippedGossip(0.05) if name == "ClippedGossip" else name
 
 

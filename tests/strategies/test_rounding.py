@@ -21,7 +21,7 @@ ARGUMENTS = {
     "OPAPC": {"L": 4.0, "mu": 1.0},
     "MoTEF": {"compressor": TopK(0.5), "gamma": 0.4},
     "BEER": {"compressor": TopK(0.5), "gamma": 0.4},
-    "CHOCO": {"compressor": TopK(0.5)},
+    "CHOCO": {"compressor": TopK(0.5), "gamma": 0.3},
     "KGT": {"local_steps": 2},
     "SCAFFOLD": {"local_steps": 2},
     "FedAvg": {"local_steps": 1},
@@ -96,9 +96,6 @@ class ResetsEstimates(strategies.CHOCO):
 
 
 class ReplacesInit(ResetsEstimates):
-    def __init__(self, compressor):
-        super().__init__(compressor, gamma=0.3)
-
     def init(self, nodes, mix):
         pass
 
@@ -125,8 +122,8 @@ class CHOCO:
 
     method = strategies.CHOCO
 
-    def __init__(self, compressor):
-        self.inner = self.method(compressor)
+    def __init__(self, compressor, gamma):
+        self.inner = self.method(compressor, gamma)
         self.claims = self.inner.claims
 
     def init(self, nodes, mix):
@@ -151,15 +148,15 @@ class WrapsMoTEF(CHOCO):
 def test_own_round_with_error_feedback_agrees_with_float64(method):
     rows = {}
     for dtype in ("float32", "float64"):
-        *_, (nodes, _) = states(build_parts(dtype, "networkx.cycle_graph", 0.3), 6, strategy=method(TopK(0.5)))
+        *_, (nodes, _) = states(build_parts(dtype, "networkx.cycle_graph", 0.3), 6, strategy=method(TopK(0.5), 0.3))
         rows[dtype] = nodes.X.numpy()
     assert rows["float32"] == pytest.approx(rows["float64"], abs=8 * LAST_DIGIT)
 
 
 def test_own_round_that_leaves_the_estimates_alone_has_the_built_in_bits():
     parts = build_parts("float32", "networkx.cycle_graph", 0.3)
-    *_, (nodes, _) = states(parts, 3, strategy=ResetsEstimates(TopK(0.5)))
-    *_, (expected, _) = states(parts, 3, strategy=strategies.CHOCO(TopK(0.5)))
+    *_, (nodes, _) = states(parts, 3, strategy=ResetsEstimates(TopK(0.5), 0.3))
+    *_, (expected, _) = states(parts, 3, strategy=strategies.CHOCO(TopK(0.5), 0.3))
     assert torch.equal(nodes.rows("known_disagreement"), expected.rows("known_disagreement"))
     assert not expected.has_rows("noted_disagreement")
 

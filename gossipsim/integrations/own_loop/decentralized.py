@@ -370,10 +370,11 @@ class Decentralized:
         saved["model"] = drop_caches(saved["model"], self._model)
         saved["node"] = [f"{state['rank']} of {state['nodes']}"]
         current = self._settings | {"node": [f"{self.rank} of {self.nodes}"]}
-        if "format" not in state:  # its names of parts that were objects can lack arguments
-            for name in saved.keys() & _PARTS:
-                if not contradicts(saved[name][0], current[name][0]):
-                    del saved[name]
+        for name in saved.keys() & _PARTS:
+            # Early names of objects can lack arguments, and up to 0.8.0, CHOCO could run without a gamma.
+            lacks_gamma = saved[name][0].startswith("CHOCO(") and "gamma=" not in saved[name][0]
+            if ("format" not in state or lacks_gamma) and not contradicts(saved[name][0], current[name][0]):
+                del saved[name]
         if differences := list(find_differences(saved, current)):
             raise ConfigError(
                 [f"{name}: the state has {old}, but this run has {new}" for name, old, new in differences]

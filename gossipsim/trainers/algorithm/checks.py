@@ -35,7 +35,7 @@ from gossipsim.strategies import (
     PushSum,
     QGDSGDm,
 )
-from gossipsim.strategies.error_feedback import default_gamma, require_contraction
+from gossipsim.strategies.error_feedback import default_gamma, require_contraction, require_gamma
 from gossipsim.strategies.fedavg import count_clients
 from gossipsim.strategies.named import COMPANIONS
 from gossipsim.strategies.round_lengths import rounds_within
@@ -130,16 +130,19 @@ def _check_compression(algorithm: Algorithm, optimizer: OptimizerFacts) -> None:
 
 
 def _check_contraction(algorithm: Algorithm, optimizer: OptimizerFacts) -> None:
-    """Refuses the compressors that the `init` of CHOCO or MoTEF would. A subclass's own `init` may accept them."""
+    """Refuses the settings that the `init` of CHOCO or MoTEF would. A subclass's own `init` may accept them."""
     strategy = algorithm.strategy
     if isinstance(strategy, CHOCO | MoTEF) and type(strategy).init in (CHOCO.init, MoTEF.init):
         shapes = optimizer.shared_shapes
         width = sum(shape.numel() for shape in shapes)
         try:
             with config_errors_at("strategy"):
-                require_contraction(strategy._gossip.compressor, width, shapes, type(strategy).__name__)
+                delta = require_contraction(strategy._gossip.compressor, width, shapes, type(strategy).__name__)
         except ConfigError as error:
             raise ConfigError([replace(issue, kind=NO_CONTRACTION) for issue in error.issues]) from error.__cause__
+        if isinstance(strategy, CHOCO):
+            with config_errors_at("strategy"):
+                require_gamma(strategy.gamma, delta, algorithm.nodes)
 
 
 def _check_restriction(algorithm: Algorithm, optimizer: OptimizerFacts) -> None:
@@ -341,7 +344,7 @@ def _warn_unstable_weights(algorithm: Algorithm) -> Iterator[Issue]:
 def _warn_small_gamma(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterator[Issue]:
     """A default consensus step size with which all rounds together mix less than one round of plain gossip."""
     strategy, compressor = algorithm.strategy, algorithm.claims.compressor
-    has_default = isinstance(strategy, CHOCO | MoTEF) and strategy.gamma is None
+    has_default = isinstance(strategy, MoTEF) and strategy.gamma is None
     if not has_default or compressor is None or algorithm.nodes == 1 or not algorithm.rounds:
         return
     shapes = optimizer.shared_shapes

@@ -98,9 +98,17 @@ def load_with_name(saved_name, has_format):
         gossip.load_state_dict(state)
 
 
+def test_state_of_choco_with_the_earlier_default_continues_with_a_gamma():
+    load_with_name("CHOCO(compressor=RandK(k=5))", has_format=True)
+
+
 def test_earlier_state_may_lack_arguments_of_an_object_but_not_contradict_them():
     """Version 0.7.0 has saved the first name for this strategy."""
     load_with_name("CHOCO(compressor=RandK, gamma=0.5)", has_format=False)
-    for name, has_format in [("CHOCO(compressor=RandK, gamma=0.25)", False), ("CHOCO(compressor=RandK)", True)]:
+    for name, has_format in [
+        ("CHOCO(compressor=RandK, gamma=0.25)", False),
+        ("CHOCO(compressor=RandK, gamma=0.5)", True),
+        ("CHOCO(compressor=Sign)", True),
+    ]:
         with pytest.raises(ConfigError, match="strategy: the state has CHOCO"):
             load_with_name(name, has_format)
