@@ -151,7 +151,8 @@ def train(
             `lambda k: 1 / (k + 1) ** 0.5`. Or an lr_scheduler, or a function or class that creates one from an
             optimizer.
         schedule_every: When the schedule advances: every "epoch" or "step". With `steps`, a scheduler needs it,
-            and with `epochs`, a function of k does. Otherwise the default is the unit of the run's length.
+            and with `epochs`, a function of k does, as does a scheduler that is about as long as the run's steps.
+            Otherwise the default is the unit of the run's length.
         epochs: Passes over the data. Default: 10, unless there is a `budget`.
         steps: Local steps per node, instead of `epochs`.
         batch_size: Batch size per node. Default: the DataLoader's, or 32. None: all samples of a node.

@@ -16,6 +16,7 @@ Trials of single settings
     inspection        the modes and the loss of the user's model
     user_parts        the effects of the user's code
     buffer_checks     `average_buffers`
+    target_precision  targets for the suboptimality that rounding would decide
     comparisons       defaults that would differ between the cells of a comparison
     privacy           private runs
     schedules         learning-rate schedules

@@ -39,7 +39,13 @@ from gossipsim.experiments.builder.model_source import find_model_source
 from gossipsim.experiments.builder.notes import describe_monitoring, list_link_notes, list_shared_draws
 from gossipsim.experiments.builder.optimum import explain_unused_optimum
 from gossipsim.experiments.builder.probe import build_trainer, depends_on_length, probe_seed
-from gossipsim.experiments.builder.schedules import check_rule_unit, check_scheduler_unit, describe_rule_starts
+from gossipsim.experiments.builder.schedules import (
+    check_rule_unit,
+    check_scheduler_length,
+    check_scheduler_unit,
+    describe_rule_starts,
+)
+from gossipsim.experiments.builder.target_precision import check_target_precision
 from gossipsim.experiments.builder.task_loading import TaskLoader
 from gossipsim.experiments.builder.tasks import get_hosting, get_loader_order, load_task, task_key
 from gossipsim.experiments.builder.trials import run_seed_trials, run_trials, try_reading_in_fork
@@ -316,12 +322,14 @@ def _check_run(plan: Plan, objects: RunObjects, facts: Facts) -> list[Issue]:
     errors.attempt(cached, "algorithm", key, lambda: _check_algorithm_of_cell(objects, facts))
     errors.extend(find_errors(plan, run, objects.trainer, objects.algorithm, facts))
     errors.attempt(check_scheduler_unit, run, facts.schedule, facts.epoch_length)
+    errors.attempt(check_scheduler_length, run, facts.schedule, objects.algorithm.steps)
     errors.attempt(check_buffer_averaging, objects, facts)
     errors.attempt(run_trials, objects, facts)
     errors.attempt(run_seed_trials, objects, facts)
     with locate_errors(run.origins):
         errors.raise_if_any()
         check_default_strategy(objects, facts)
+        check_target_precision(plan, objects, facts)
         about_targets = map(run.origins.locate, warn_targets("targets", plan.targets, run, facts))
         about_buffers = map(run.origins.locate, warn_buffer_averaging(plan, objects, facts))
         about_gap = map(run.origins.locate, warn_missing_gap(plan.rank_by, objects, facts))

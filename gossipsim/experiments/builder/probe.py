@@ -48,7 +48,9 @@ from gossipsim.experiments.builder.models import CPU, find_loss_path, pick_trial
 from gossipsim.experiments.builder.node_names import Alignment, align_by_names
 from gossipsim.experiments.builder.optimum import is_least_squares
 from gossipsim.experiments.builder.schedules import (
+    SIMILAR_LENGTH,
     ScheduleTrace,
+    counts_epochs_by_default,
     has_replaced_rates,
     simulate_schedule,
     warn_replaced_rate,
@@ -544,13 +546,15 @@ def _trace_schedule(
     if run.optimizer.get("schedule") is None or steps is None or epoch_length is None:
         return None
     schedule_steps = steps if get_schedule_unit(run) == "step" else steps // epoch_length
+    may_count_steps = schedule_steps < steps and counts_epochs_by_default(run)
+    max_length = int(SIMILAR_LENGTH * steps) if may_count_steps else 0
 
     @trial_mode()
     def step_scheduler() -> ScheduleTrace:
         with seeded(run.seed, 0, "init"):
             optimizer, scheduler = build_node_optimizer(run.optimizer, models.build_model())
         with config_errors_at("optimizer.schedule"):
-            return simulate_schedule(optimizer, scheduler, schedule_steps)
+            return simulate_schedule(optimizer, scheduler, schedule_steps, max_length)
 
-    key = [select_specs(run, "model", "optimizer"), schedule_steps, str(models.device)]
+    key = [select_specs(run, "model", "optimizer"), schedule_steps, max_length, str(models.device)]
     return cached("schedule", key, step_scheduler, lambda trace: FACT_BYTES + 32 * len(trace.rates))  # boxed floats

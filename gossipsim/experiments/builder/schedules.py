@@ -52,6 +52,9 @@ MAX_LENGTH_RATIO = 64
 MAX_FURTHER_STEPS = 20_000
 """Limits of the search for the end of a schedule. One that was sized for a single node is N times too long."""
 
+SIMILAR_LENGTH = 1.5
+"""Lengths within this factor count as equal. A script may round the batches of an epoch up where the run does not."""
+
 
 class CountingScheduler:
     """Steps a scheduler whose `step` requires the number of the epoch or step, as all of timm's do.
@@ -123,10 +126,15 @@ def _is_run_of_steps(run: RunSpec) -> bool:
 
 def lacks_scheduler_unit(run: RunSpec) -> bool:
     """Whether a run of steps has a scheduler, and does not say when to step it."""
+    return counts_epochs_by_default(run) and _is_run_of_steps(run)
+
+
+def counts_epochs_by_default(run: RunSpec) -> bool:
+    """Whether a run has a scheduler, and does not say when to step it."""
     schedule = run.optimizer.get("schedule")
     if schedule is None or is_step_rule(schedule) or schedule["every"] == "step":
         return False
-    return _is_run_of_steps(run) and not run.origins.is_written(("optimizer", "schedule", "every"))
+    return not run.origins.is_written(("optimizer", "schedule", "every"))
 
 
 def check_scheduler_unit(run: RunSpec, trace: ScheduleTrace | None, epoch_length: int | None) -> None:
@@ -136,6 +144,22 @@ def check_scheduler_unit(run: RunSpec, trace: ScheduleTrace | None, epoch_length
     choices = " or ".join(spell_entry("optimizer.schedule.every", unit) for unit in ("step", "epoch"))
     problem = f"in a run of steps, a scheduler may count steps or epochs of {epoch_length} steps"
     raise config_error("optimizer.schedule", f"{problem}; set {choices}")
+
+
+def check_scheduler_length(run: RunSpec, trace: ScheduleTrace | None, steps: int | None) -> None:
+    """Refuses a scheduler that would advance once per epoch by default, but is about as long as the run's steps."""
+    if trace is None or trace.length is None or steps is None:
+        return
+    if _is_run_of_steps(run) or not counts_epochs_by_default(run):
+        return
+    fits_steps = steps / SIMILAR_LENGTH <= trace.length <= steps * SIMILAR_LENGTH
+    if fits_steps and trace.length > trace.steps * SIMILAR_LENGTH:
+        per_step, per_epoch = (spell_entry("optimizer.schedule.every", unit) for unit in ("step", "epoch"))
+        raise config_error(
+            "optimizer.schedule",
+            f"its length of {trace.length:g} fits the run's {steps} steps, but it would advance once per epoch, "
+            f"{trace.steps} times in all; set {per_step}, or {per_epoch} if it does count epochs",
+        )
 
 
 def check_rule_unit(run: RunSpec) -> None:
@@ -183,6 +207,7 @@ class ScheduleTrace(NamedTuple):
         misfit: What the rates show if the schedule does not fit the run, such as "is negative after 30 of 60 steps".
         mode: "min" or "max" for a scheduler that follows a metric.
         first_rate: The learning rate of the first group in the first step.
+        length: The number of steps that the schedule is made for; None if that is not known, or was not asked.
     """
 
     steps: int
@@ -192,10 +217,14 @@ class ScheduleTrace(NamedTuple):
     mode: str | None
     misfit: str | None = None
     first_rate: float = 0.0
+    length: float | None = None
 
 
-def simulate_schedule(optimizer: Optimizer, scheduler: Any, steps: int) -> ScheduleTrace:
+def simulate_schedule(optimizer: Optimizer, scheduler: Any, steps: int, max_length: int = 0) -> ScheduleTrace:
     """Steps a scheduler as often as in the run, without steps of its optimizer.
+
+    Args:
+        max_length: The number of steps up to which to search for the schedule's length. 0: no search.
 
     Raises:
         ValueError: if it fails before the end.
@@ -220,7 +249,9 @@ def simulate_schedule(optimizer: Optimizer, scheduler: Any, steps: int) -> Sched
         if mode is not None or not has_rates or steps > MAX_SIMULATED_STEPS:
             return trace
         rates = [first_sum, *trace.rates]
-        return trace._replace(misfit=_judge_rates(rates) or _find_later_end(optimizer, scheduler, rates))
+        misfit = _judge_rates(rates) or _find_later_end(optimizer, scheduler, rates)
+        length = _find_length(optimizer, scheduler, rates, max_length) if max_length else None
+        return trace._replace(misfit=misfit, length=length)
 
 
 def _sum_rates(optimizer: Optimizer) -> float:
@@ -259,6 +290,34 @@ def _find_later_end(optimizer: Optimizer, scheduler: Any, rates: list[float]) ->
                 if has_end and step > 2 * steps:
                     return f"decays over {step} steps of the schedule, but the run takes only {steps}"
                 break
+    return None
+
+
+def _find_length(optimizer: Optimizer, scheduler: Any, rates: list[float], max_length: int) -> float | None:
+    """The length that a scheduler states, or else the step at which its first gradual decay ends.
+
+    Args:
+        rates: Those before and after each of its steps so far. Further ones are appended.
+    """
+    inner = scheduler.scheduler if isinstance(scheduler, CountingScheduler) else scheduler
+    for name in LENGTH_ATTRIBUTES:
+        if isinstance(length := getattr(inner, name, None), int | float):
+            return length
+    start = None
+    for step in range(min(max_length + 1, MAX_SIMULATED_STEPS)):
+        if step + 1 == len(rates):
+            try:
+                scheduler.step()
+            except Exception:  # a schedule need not be defined there
+                return None if start is None else step
+            rates.append(_sum_rates(optimizer))
+        is_falling = rates[step] > max(rates[step + 1], 0)
+        if start is None and is_falling:
+            start = step
+        if start is not None and not is_falling:
+            # A single drop is a milestone. An exponential decay ends only by underflow, and is far lower halfway.
+            is_gradual = step > start + 1 and rates[(start + step) // 2] > rates[start] / 100
+            return step if is_gradual else None
     return None
 
 
