@@ -22,7 +22,11 @@ from gossipsim.mixing.messages import Compressed, row_bytes
 from gossipsim.mixing.state import Products
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.buffers import fill_buffers, read_row, view_as_real
-from gossipsim.strategies import ADPSGD, PushDIGing, PushSum, RandomParticipation, Strategy
+from gossipsim.strategies.ad_psgd import ADPSGD
+from gossipsim.strategies.push_diging import PushDIGing
+from gossipsim.strategies.push_sum import PushSum
+from gossipsim.strategies.random_participation import RandomParticipation
+from gossipsim.strategies.strategy import Strategy
 from gossipsim.world.columns import get_sum_dtype
 
 BY_DEFAULT = "default"
