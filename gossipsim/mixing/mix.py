@@ -57,6 +57,8 @@ class Mix(MixState):
             `rows` and the `nbytes` of one message. Exchanges send a `Compressed` as it is. None without a compressor.
         compresses: Whether messages are compressed. A single node sends no messages.
         clock: The simulated time of all nodes, a `gossipsim.network.Clock`. None unless `network.links` has durations.
+        buffer_bytes: The bytes that averaged buffers add to the round's first message. Exchanges charge them to the
+            clock, so only a strategy that advances the clock itself needs them.
     """
 
     # Gossip: weighted sums over the graph of the round.
