@@ -78,7 +78,7 @@ class ErrorFeedback:
         self._has_own_round = has_own_round
         delta = require_contraction(self.compressor, nodes.X.shape[1], nodes.shapes, method)
         if needs_gamma:
-            require_gamma(self._gamma, delta, nodes.world.nodes)
+            require_gamma(self._gamma, delta, len(nodes.acting))
         self._default = default_gamma(delta)
 
     @contextmanager

@@ -51,7 +51,7 @@ def _list_targets(plan: Plan, trainer: object) -> Iterator[tuple[str, float]]:
         yield "rank_by", cost.value
     for value in plan.targets.get(METRIC, ()):
         yield "targets", value
-    if isinstance(trainer, SupervisedTrainer) and METRIC in (trainer.until or {}):
+    if isinstance(trainer, SupervisedTrainer) and trainer.until and METRIC in trainer.until:
         yield "trainer.params.until", trainer.until[METRIC]
 
 

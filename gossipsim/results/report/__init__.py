@@ -9,6 +9,7 @@ The headline
     coverage           its leader, and what it leaves out
     effects            the effect of each setting
     tuning             the protocol of the tuning
+    strategies         the strategies of named methods, for that protocol
 
 Tables
     metrics            which metrics are shown
