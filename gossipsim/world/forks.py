@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import fcntl
+import gc
 import multiprocessing
 import os
 import stat
@@ -78,6 +79,8 @@ def _may_be_fork() -> bool:
 
 def prepare_child() -> None:
     """Frees this process from its parent's threads, binding and files. For workers that a library has forked."""
+    # A collection would copy every page that it touches, and destroy garbage whose threads only the parent has.
+    gc.freeze()
     torch.set_num_threads(1)
     threadpool_limits(1, user_api="openmp")  # libraries such as scikit-learn bring their own copy of OpenMP
     undo_binding()

@@ -31,6 +31,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from queue import SimpleQueue
 from typing import Any, Literal, NamedTuple, TypeVar
+from weakref import WeakSet
 
 import numpy as np
 import torch
@@ -58,6 +59,66 @@ class _Message(NamedTuple):
     peer: int
     tensor: torch.Tensor
     works: list[tuple[Any, int]]
+
+
+class _Operation:
+    """A send or a receive of a :class:`_SharedGroup`. Its `work` is None once the group has been released."""
+
+    def __init__(self, work: Any) -> None:
+        self.work = work
+
+    def wait(self, timeout: timedelta) -> None:
+        _require_open(self.work).wait(timeout)
+
+
+class _SharedGroup:
+    """Owns a gloo group and its operations for all channels, so that :meth:`release` frees them at once.
+
+    Each of them keeps threads of gloo alive. If it were left to the garbage collector, a fork could collect it, and
+    would hang or crash without these threads.
+    """
+
+    def __init__(self, gloo: Any, names: Sequence[int]) -> None:
+        self._gloo = gloo
+        self._names = names
+        self._operations: WeakSet[_Operation] = WeakSet()
+        self._lock = threading.Lock()  # each channel may have its own thread
+
+    def send(self, tensors: list[Tensor], peer: int, tag: int) -> _Operation:
+        return self._track(_require_open(self._gloo).send(tensors, peer, tag))
+
+    def recv(self, tensors: list[Tensor], peer: int, tag: int) -> _Operation:
+        return self._track(_require_open(self._gloo).recv(tensors, peer, tag))
+
+    def wait_at_barrier(self) -> None:
+        _require_open(self._gloo).barrier().wait()
+
+    def is_connected(self, name: int) -> bool:
+        """Whether the connection to a peer is open. gloo shows that only by refusing a new operation."""
+        try:
+            self.recv([torch.empty(1, device="cpu")], self._names.index(name), _UNUSED_TAG)
+        except RuntimeError:
+            return False
+        return True
+
+    def release(self) -> None:
+        self._gloo = None
+        with self._lock:
+            for operation in self._operations:
+                operation.work = None
+
+    def _track(self, work: Any) -> _Operation:
+        operation = _Operation(work)
+        with self._lock:
+            self._operations.add(operation)
+        return operation
+
+
+def _require_open(handle: Any) -> Any:
+    """A group or a work of gloo. If it has been released, raises RuntimeError, as gloo does for a closed connection."""
+    if handle is None:
+        raise RuntimeError("the connection has been closed")
+    return handle
 
 
 class GroupTransport:
@@ -88,10 +149,10 @@ class GroupTransport:
     ) -> None:
         self.rank, self.size, self.device, self.meter, self.uses_network = rank, size, device, Meter(), size > 1
         self.watch = watch
-        self._gloo = gloo
         self._nccl = nccl
         self._names = names or range(size)
-        self._waits = GlooWaits(self._is_connected)
+        self._gloo = _SharedGroup(gloo, self._names)
+        self._waits = GlooWaits(self._gloo.is_connected)
         self._tag = _MAIN_TAG
         self._ahead: ReceivesAhead | None = None
         self._held_sends: list[_Message] | None = None
@@ -121,6 +182,7 @@ class GroupTransport:
         channel = copy.copy(self)
         channel._tag = _CHANNEL_TAGS[purpose]
         channel.device = torch.device("cpu")
+        channel._nccl = None
         return channel
 
     def open_control_channel(self) -> GroupTransport:
@@ -232,14 +294,6 @@ class GroupTransport:
     def _wait(self, works: Works) -> None:
         self._waits.wait(works, self.watch, self.disconnect)
 
-    def _is_connected(self, name: int) -> bool:
-        """Whether the connection to a peer is open. gloo shows that only by refusing a new operation."""
-        try:
-            self._gloo.recv([torch.empty(1, device="cpu")], self._names.index(name), _UNUSED_TAG)
-        except RuntimeError:
-            return False
-        return True
-
     def lend(self, sends: Messages, announced: Sequence[tuple[int, int]]) -> None:
         return None
 
@@ -272,12 +326,20 @@ class GroupTransport:
 
     def close(self) -> None:
         self.gather(torch.zeros(1, device="cpu"))
-        self.end_threads()
+        self.release()
 
-    def end_threads(self) -> None:
-        """Ends the threads that serve the waits of this rank."""
+    def leave(self) -> None:
+        """Disconnects without waiting for the other ranks."""
+        self.disconnect()
+        self.release()
+
+    def release(self) -> None:
+        """Ends the threads and closes the sockets of all channels. No message may be in transit."""
         self._waits.end_threads()
         self.watch.close()
+        self._gloo.release()
+        self._nccl = None
+        self.before_messages = lambda: None  # its owner has connections to the store
 
     def disconnect(self) -> None:
         """Closes the connections of gloo, which ends the waits of this rank and of its peers. Any thread may call it.
@@ -397,6 +459,19 @@ class _Wait:
             note_progress()
 
 
+class _Waiter:
+    """A thread that runs the waits in its inbox, until it gets None."""
+
+    def __init__(self) -> None:
+        self.inbox: SimpleQueue[_Wait | None] = SimpleQueue()
+        self.thread = threading.Thread(target=self._serve, name="gossipsim-wait", daemon=True)
+        self.thread.start()
+
+    def _serve(self) -> None:
+        for wait in iter(self.inbox.get, None):
+            wait.run()
+
+
 class GlooWaits:
     """The waits of one group. Several threads may wait at once.
 
@@ -410,7 +485,7 @@ class GlooWaits:
     def __init__(self, is_connected: Callable[[int], bool]) -> None:
         self._is_connected = is_connected
         self.is_disconnected = False
-        self._idle: list[SimpleQueue[_Wait | None]] = []  # the inboxes of threads; a new thread would double the cost
+        self._idle: list[_Waiter] = []  # a new thread would double the cost of a wait
 
     def wait(self, works: Works, watch: ProgressWatch, disconnect: Callable[[], None]) -> None:
         """Returns when all operations are complete. Calls `disconnect` if it gives up.
@@ -441,11 +516,10 @@ class GlooWaits:
 
     def _run_in_thread(self, wait: _Wait, watch: ProgressWatch, since: float) -> None:
         try:
-            inbox = self._idle.pop()
+            waiter = self._idle.pop()
         except IndexError:
-            inbox = SimpleQueue()
-            threading.Thread(target=_serve_waits, args=(inbox,), name="gossipsim-wait", daemon=True).start()
-        inbox.put(wait)
+            waiter = _Waiter()
+        waiter.inbox.put(wait)
         probed_at = since
         lost_peer = None
         try:
@@ -460,9 +534,9 @@ class GlooWaits:
                     lost_peer = None if self._is_connected(peer) else peer
                     probed_at = time.monotonic()
         except BaseException:
-            inbox.put(None)
+            waiter.inbox.put(None)
             raise
-        self._idle.append(inbox)
+        self._idle.append(waiter)
         if self.is_disconnected:
             self.end_threads()
 
@@ -470,14 +544,11 @@ class GlooWaits:
         """Ends the idle threads."""
         while True:
             try:
-                self._idle.pop().put(None)
+                waiter = self._idle.pop()
             except IndexError:
                 return
-
-
-def _serve_waits(inbox: SimpleQueue[_Wait | None]) -> None:
-    for wait in iter(inbox.get, None):
-        wait.run()
+            waiter.inbox.put(None)
+            waiter.thread.join()
 
 
 def to_peer_lost(error: RuntimeError, peer: int | None = None) -> PeerLost:
@@ -519,7 +590,7 @@ class ReceivesAhead:
     All ranks must use this wrapper for the same messages. Each tag may be used by a different thread.
     """
 
-    def __init__(self, gloo: Any) -> None:
+    def __init__(self, gloo: _SharedGroup) -> None:
         self._gloo = gloo
         self._posted: dict[tuple[int, int], deque[_Buffer]] = {}  # by peer and tag
         self._sent_to: set[tuple[int, int]] = set()

@@ -10,7 +10,6 @@ a job 1 ms.
 
 from __future__ import annotations
 
-import gc
 import json
 import os
 import resource
@@ -232,7 +231,6 @@ def _run_rank(
     rank: int, target: Target, pipe: Connection, rendezvous: Rendezvous, traces: CrashTraces, parent: int
 ) -> None:
     """The main function of a rank. Calls `os._exit` after a failure, as a broken process group cannot be closed."""
-    gc.freeze()  # a collection would copy every page that it touches
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher handles Ctrl-C
     for signum in STOP_SIGNALS:  # and these; unlike SIG_IGN, a handler does not pass to programs that a rank starts
         signal.signal(signum, lambda *_: None)

@@ -8,11 +8,11 @@ import re
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -27,7 +27,7 @@ from gossipsim.world.group_transport import GroupTransport, connect_gloo, run_co
 from gossipsim.world.job_store import choose_startup_timeout, open_job_store, watch_progress
 from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, Transport, read_requested_transport, read_timeout
 
-created_groups: WeakSet[TorchGroup] = WeakSet()
+created_groups: weakref.WeakSet[TorchGroup] = weakref.WeakSet()
 """The groups of :func:`create_torch_group`. Their timeout is not a choice of the script."""
 
 
@@ -111,30 +111,33 @@ class ProcessGroup(GroupTransport):
         is_default = init_method != "env://" or not dist.is_initialized()
         if not is_default and (dist.get_rank(), dist.get_world_size()) != (rank, size):
             raise ValueError("the script's process group must have the ranks of torchrun: RANK and WORLD_SIZE")
-        self._group: TorchGroup | None = None
+        group = None
         uses_nccl = False
         if is_default or selected.type == "cuda":
-            self._group, uses_nccl = create_torch_group(store, rank, size, selected, as_default=is_default)
+            group, uses_nccl = create_torch_group(store, rank, size, selected, as_default=is_default)
+        # torch keeps the group until it is destroyed. Channels copy this attribute, and must not keep it any longer.
+        self._group = None if group is None else weakref.ref(group)
         self.shares_gpus = selected.type == "cuda" and not _has_gpu_per_rank(store, rank, size, selected)
         with explain_loopback(store):
             gloo = connect_gloo(store, rank, size, timedelta(seconds=timeout))
-        nccl = self._group if uses_nccl else None
+        nccl = group if uses_nccl else None
         super().__init__(gloo, rank, size, selected, watch_progress(store, timeout, rank, range(size)), nccl=nccl)
 
     def close(self) -> None:
-        super().close()  # unlike the barrier, it waits for as long as rank 0 works on the report
+        # Unlike the barrier, this waits for as long as rank 0 works on the report.
+        self.gather(torch.zeros(1, device="cpu"))
+        self.watch.close()  # the store may end with rank 0
         # Without a barrier, 1 in 8 runs aborted at exit.
-        if self._group is None:
-            run_collective(lambda: self._gloo.barrier().wait())
+        if (group := self._group) is None:
+            run_collective(self._gloo.wait_at_barrier)
         else:
-            run_collective(lambda: dist.barrier(self._group))
-        self.leave()
+            run_collective(lambda: dist.barrier(group()))
+        self.release()
 
-    def leave(self) -> None:
-        """Destroys the group without waiting for the other ranks."""
-        self.end_threads()
+    def release(self) -> None:
+        super().release()
         if self._group is not None:
-            dist.destroy_process_group(self._group)
+            dist.destroy_process_group(self._group())
 
 
 def report_to_torchrun(error: BaseException) -> None:

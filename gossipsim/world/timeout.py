@@ -67,7 +67,6 @@ class ProgressWatch:
     ) -> None:
         self.timeout = timeout
         self.waits_on_gpu: Callable[[], bool] = lambda: False
-        self._counters = counters
         self._quiet_since = 0.0  # when the progress was last seen to grow, plus any suspension since then
         self._asked_at = -math.inf
         self._stall = 0.0  # the last answer

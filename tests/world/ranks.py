@@ -38,7 +38,7 @@ def on_gloo(size, function, seconds=20):
             return list(pool.map(function, transports))
         finally:
             for transport in transports:
-                transport.end_threads()
+                transport.leave()
 
 
 def on_ranks(size: int, work: Callable[[Transport], Any]) -> list[Any]:

@@ -27,6 +27,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from functools import cache
 from typing import Any, NamedTuple
 
 import torch
@@ -141,8 +142,7 @@ class ElasticTeam:
             PeerLost: The other ranks are alive, but do not admit this one within the timeout.
         """
         self._heartbeats.watch(None)
-        self._disconnect()
-        self._end_threads()
+        self._leave_generation()
         outcome: list[tuple[int, list[int], object] | Exception] = []
 
         def connect() -> None:
@@ -194,11 +194,11 @@ class ElasticTeam:
             if self.transport.group is not None:
                 self.transport.group.stop_receiving_ahead()
             self.control.close()
+        self._leave_generation()  # in case a member was lost in the meantime
 
     def leave(self) -> None:
         self._heartbeats.stop()
-        self._disconnect()
-        self._end_threads()
+        self._leave_generation()
 
     def _connect(self, *, has_timed_out: bool) -> tuple[int, list[int], object]:
         """Takes part in forming generations, until this rank is in one. Returns its number, members and gloo group."""
@@ -256,9 +256,10 @@ class ElasticTeam:
         if isinstance(self.transport, GroupTransport):
             self.transport.disconnect()
 
-    def _end_threads(self) -> None:
+    def _leave_generation(self) -> None:
+        self.has_changed = True
         if isinstance(self.transport, GroupTransport):
-            self.transport.end_threads()
+            self.transport.leave()
 
 
 def _open_store(group: Group | None, timeout: float) -> Store:
@@ -276,13 +277,18 @@ def _connect_store(rank: int, timeout: float) -> Store:
     if missing := [name for name in ("MASTER_ADDR", "MASTER_PORT") if name not in os.environ]:
         raise ValueError(f"environment variable {missing[0]} is not set; it locates the store of the job")
     host, port, patience = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), choose_startup_timeout(timeout)
-    store: Any = None
     if rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":  # torch's sign of a separate store
         with suppress(dist.DistNetworkError):  # the port is in use
-            store = dist.TCPStore(host, port, is_master=True, timeout=patience, wait_for_workers=False)  # type: ignore[attr-defined]
-    store = store or dist.TCPStore(host, port, timeout=patience)  # type: ignore[attr-defined]
+            _host_store(host, port)
+    store: Store = dist.TCPStore(host, port, timeout=patience)  # type: ignore[attr-defined]
     store.set_timeout(timedelta(seconds=timeout))
-    return store  # type: ignore[no-any-return]
+    return store
+
+
+@cache
+def _host_store(host: str, port: int) -> Store:
+    """Serves a store until this process ends. As garbage, it would hang a fork, which lacks its thread."""
+    return dist.TCPStore(host, port, is_master=True, wait_for_workers=False)  # type: ignore[attr-defined]
 
 
 def _explain_refusal(store: Any, rank: int, reason: str) -> str:
@@ -411,6 +417,7 @@ class _Heartbeats:
         was_answering, self._is_stopped = self.is_answering(), True
         self._wake.set()
         self._thread.join(self.silence if was_answering else 0)
+        self._watch = None  # its reference to the team would keep the connections to the store open
         return was_answering and not self._thread.is_alive()
 
     def _run(self) -> None:

@@ -218,8 +218,7 @@ class FixedTeam(AsynchronousTeam):
             dist.destroy_process_group(self._own_nccl)
 
     def leave(self) -> None:
-        self._transport.disconnect()
-        self._transport.end_threads()
+        self._transport.leave()
         with suppress(RuntimeError):  # the store has gone with the rank that failed
             self.store.compare_set("left", "", str(self.rank))
 
