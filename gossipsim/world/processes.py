@@ -6,7 +6,6 @@ import ctypes
 import faulthandler
 import os
 import resource
-import select
 import signal
 import sys
 import time
@@ -36,18 +35,7 @@ VMSTAT = Path("/proc/vmstat")
 
 def has_ended(process: int) -> bool:
     """Whether a process has ended, even as a zombie. False if the system does not report it."""
-    if not hasattr(os, "pidfd_open"):  # as in conda's Python
-        return bool(read_process_state(os.getpid())) and read_process_state(process) in ("", "Z", "X")
-    try:
-        handle = os.pidfd_open(process)
-    except ProcessLookupError:
-        return True
-    except OSError:  # not supported by this kernel
-        return False
-    try:
-        return bool(select.select([handle], [], [], 0)[0])
-    finally:
-        os.close(handle)
+    return bool(read_process_state(os.getpid())) and read_process_state(process) in ("", "Z", "X")
 
 
 def is_stopped(process: int) -> bool:
