@@ -56,7 +56,7 @@ def _project_singular_values(
     if not x.isfinite().all():
         return torch.full_like(x, math.nan)
     left, values, right = compute_svd(as_matrix(x.detach().double()))
-    decomposition_error = 4 * len(values) * _EPS * ball.r  # rounding error of the decomposition
+    decomposition_error = 4 * max(matrix_shape(x.shape)) * _EPS * ball.r  # it grows with the longer side
     rounding_scale = ball.r * math.sqrt(len(values))  # rounding error of the entries
     violation = max_excess(measure(values) - ball.r - decomposition_error) / rounding_scale
     return project_with(lambda _: ((left * nearest(values)) @ right).view(x.shape), x, violation)

@@ -196,6 +196,15 @@ def test_clip_to_sum_satisfies_the_optimality_conditions(spread):
             assert float(theta[y > 0].min()) >= float(theta[y < high].max()) - rounding
 
 
+@pytest.mark.parametrize("ball", [SpectralBall(1.0), NuclearBall(1.0)])
+def test_second_projection_keeps_a_long_vector_with_equal_entries(ball):
+    """The rounding error of the decomposition grows with the longer side."""
+    for size in torch.linspace(0.1, 5, 10).tolist():
+        projected = ball.project(torch.full((10_000,), size, dtype=torch.float64))
+        assert projected.norm().item() == pytest.approx(1, rel=1e-11)
+        assert ball.project(projected).equal(projected)
+
+
 def test_projection_of_huge_points_keeps_the_radius():
     x = torch.tensor([1e30, 5.0, 4.5, 0.0], dtype=torch.float64)
     assert Hypersimplex(2).project(x).tolist() == [1.0, 0.75, 0.25, 0.0]
