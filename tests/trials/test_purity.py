@@ -33,6 +33,7 @@ CRITERION = nn.CrossEntropyLoss(WEIGHTS)
 TEACHER = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3)).eval()
 NORM = nn.BatchNorm1d(3)
 OPTIMIZER = torch.optim.SGD(TEACHER.parameters())
+SOBOL = torch.quasirandom.SobolEngine(3)
 HOOKED = nn.Identity()
 HOOKED.register_forward_hook(lambda *_: print("called"))
 
@@ -103,6 +104,7 @@ IMPURE = {
     "safetensors": lambda x: save_file({"x": x}, "x"),
     "sqlite": lambda x: DATABASE.execute("insert into losses values (?)", [x]),
     "loader": lambda x: next(iter(LOADER)),
+    "sobol": lambda x: x + SOBOL.draw(1),
     "cached print": functools.cache(lambda x: print(x, flush=True)),
     "out": lambda x: torch.add(x, 1, out=WEIGHTS),
     "copyto": lambda x: np.copyto(ARRAY, x),

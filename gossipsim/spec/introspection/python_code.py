@@ -121,9 +121,9 @@ PURE_PACKAGES = frozenset(
 
 IMPURE_MODULES = (
     *("torch.distributed", "torch.hub", "torch.multiprocessing", "torch.onnx", "torch.profiler", "torch.random"),
-    *("torch.utils.tensorboard", "torch.utils.data.dataloader", "scipy.io"),
+    *("torch.utils.tensorboard", "torch.utils.data.dataloader", "torch.quasirandom", "scipy.io"),
 )
-"""The parts of pure packages that write files, reach other processes or seed generators."""
+"""The parts of pure packages that write files, reach other processes, or seed or advance generators."""
 
 WRITING_NAMES = frozenset(
     {"save", "savez", "savez_compressed", "savetxt", "savemat", "save_npz", "mmwrite", "tofile", "dump", "memmap"}
