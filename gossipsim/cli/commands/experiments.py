@@ -436,7 +436,7 @@ def _submit_stages(
     wait: bool,
 ) -> int:
     """Submits the runs of an experiment, stage by stage for a tuned study. Returns the exit code."""
-    from gossipsim.experiments.execution.header import describe_shared_draws, describe_training
+    from gossipsim.experiments.execution.header import describe_training
     from gossipsim.experiments.execution.study import plan_next_stage
     from gossipsim.results import load
     from gossipsim.results.files import read_experiment_number
@@ -450,8 +450,7 @@ def _submit_stages(
         ids = ", ".join(job.job_id for job in submitted) or "none; every run has a result"
         typer.echo(f"{planned.name}: jobs {ids} -> {experiment.directory}")
         typer.echo(describe_training(experiment.plan, count_ranks))
-        if (shared_draws := describe_shared_draws(planned)) is not None:
-            typer.echo(shared_draws)
+        stage.header.print_notes(stage.console, experiment)
         if not wait:
             typer.echo(f"when all jobs have ended, run: {format_command('report', experiment.directory)}")
             return OK
@@ -482,11 +481,9 @@ def _parse_minutes(text: str) -> int:
 
 def _finish_experiment(stage: Stage, experiment: Experiment) -> int:
     """Makes tables and report, even if jobs have failed. Returns the exit code."""
-    from gossipsim.experiments.execution.header import print_shared_labels
     from gossipsim.experiments.execution.stage import Execution
     from gossipsim.experiments.execution.summary import print_outcome
 
-    print_shared_labels(stage.console, experiment.entries)
     results = stage.with_options(prints_table=True).report(experiment, Execution(experiment.plan, failures={}))
     stage.warn_about_results(experiment.plan, results)
     print_outcome(stage.console, results)

@@ -32,18 +32,22 @@ class Header:
         """Prints the number of runs, the experiment directory, the network, and the labels that all runs share."""
         plan = experiment.plan
         existing = len(experiment.entries) - len(pending)
-        lines = [describe_shared_draws(plan), _describe_shared_labels(experiment.entries), *sorted(plan.notes)]
         if not self._has_title:
             self._has_title = True
             note = f", {existing} already finished" if existing else ""
             runs = _format_count({len(experiment.entries)}, "run", "runs")
-            title = f"{plan.name}: {runs}{note} -> {experiment.directory}"
-            lines[:0] = [title, describe_training(plan, executor.count, executor.describe_route)]
-        for line in lines:
-            self.print_once(console, line)
+            self.print_once(console, f"{plan.name}: {runs}{note} -> {experiment.directory}")
+            self.print_once(console, describe_training(plan, executor.count, executor.describe_route))
+        self.print_notes(console, experiment)
         self.print_monitoring_note(console, plan.monitoring_note)
         if pending and plan.study is not None:
             print_plain(console, f"stage: {_describe_stage(plan.study)}")
+
+    def print_notes(self, console: Console, experiment: Experiment) -> None:
+        """Prints what the runs share, and the choices that were made for them."""
+        plan = experiment.plan
+        for line in (describe_shared_draws(plan), _describe_shared_labels(experiment.entries), *sorted(plan.notes)):
+            self.print_once(console, line)
 
     def print_monitoring_note(self, console: Console, note: str | None) -> None:
         """Prints only the first note of a command, be it a forecast or a measurement. All have the same remedy."""

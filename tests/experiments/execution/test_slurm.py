@@ -108,6 +108,7 @@ def test_slurm_warns_about_results(slurm: Workplace) -> None:
     outcome = slurm.call("slurm", "c.json", "--exp-id", "1", "--wait")
     assert outcome.code == 0
     assert "[small-feasible-set]" in outcome.out
+    assert outcome.out.count("projected") == 1
 
 
 def test_slurm_rejection_is_reported(slurm: Workplace) -> None:
