@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.engines.base import EngineContext, try_forward_pass
+from gossipsim.engines.layout import make_writable
 from gossipsim.utils.streams import generator, seeded
 from gossipsim.utils.torch_private import get_buffer_slots, list_non_persistent_buffers
 from gossipsim.utils.trials import trial_mode
@@ -101,10 +102,16 @@ def read_row(buffers: Sequence[Tensor], sizes: Sequence[int]) -> Tensor:
     )
 
 
-def fill_buffers(buffers: Sequence[Tensor], sizes: Sequence[int], row: Tensor) -> None:
-    """The inverse of :func:`read_row`, in place. Integers are rounded, and NaN leaves an entry as it is."""
+def fill_buffers(buffers: Sequence[Tensor], sizes: Sequence[int], row: Tensor, weights: Tensor) -> None:
+    """The inverse of :func:`read_row`, in place. Integers are rounded, and NaN leaves an entry as it is.
+
+    Args:
+        weights: The rows of the nodes. A buffer that `forward` has set to a view of a weight gets its own memory first.
+    """
     for buffer, values in zip(buffers, torch.split(row, list(sizes)), strict=True):
-        target = view_as_real(buffer.detach())
+        if buffer.untyped_storage().data_ptr() == weights.untyped_storage().data_ptr():
+            buffer.data = buffer.detach().clone()
+        target = view_as_real(make_writable(buffer).detach())
         if target.numel() == len(values):
             shaped = (values if target.is_floating_point() else values.round()).view(target.shape).to(target.device)
             target.copy_(torch.where(shaped.isnan(), target, shaped))

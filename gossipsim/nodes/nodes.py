@@ -474,7 +474,7 @@ class Nodes:
             self._models.supervisor.require_individual_nodes()
         rows, sizes = self._ledger.list_acting_rows(), self._models.buffer_sizes
         for k, buffers in zip(rows, self.engine.select_buffers(rows, self.shared_buffers), strict=True):
-            fill_buffers(buffers, sizes, B if B.ndim == 1 else B[k])
+            fill_buffers(buffers, sizes, B if B.ndim == 1 else B[k], self.X)
 
     def outer_optimizers(self, make: MakeOptimizer, *, server: bool = False) -> Sequence[RowOptimizer]:
         """Additional optimizers, stored like :meth:`rows`: one for each hosted node.

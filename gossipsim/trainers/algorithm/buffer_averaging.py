@@ -140,7 +140,7 @@ class BufferAveraging:
             averaged = self._mix_rows(B, products)
         averaged = torch.where(averaged.isfinite(), averaged, B)  # a running minimum starts at infinity
         for k, buffers in enumerate(by_node):
-            fill_buffers(buffers, widths, averaged[k])
+            fill_buffers(buffers, widths, averaged[k], nodes.X)
 
     def _mix_rows(self, B: torch.Tensor, products: Products | None) -> torch.Tensor:
         """The averaged rows (n, b)."""
