@@ -59,6 +59,9 @@ _models: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
 linked_objects: dict[int, Any] = {}
 """The objects that copies keep referring to, by address; see :mod:`gossipsim.spec.objects.groups`."""
 
+model_constants: dict[int, tuple[str, Any]] = {}
+"""The constant parts of models that callbacks refer to, with their names. Only the copies of models duplicate them."""
+
 _definitions: dict[str, types.FunctionType] = {}
 """Lambdas without a closure, which hold no data, for the same purpose."""
 
@@ -309,7 +312,8 @@ def _make_factory(value: Any, *, copies: bool) -> Callable[[], Any]:
             from gossipsim.spec.objects.replicas import replicate_model  # imports torch
 
             return replicate_model(value)
-        return copy.deepcopy(value, dict(linked_objects))
+        constants = {key: part for key, (_, part) in model_constants.items()}
+        return copy.deepcopy(value, linked_objects | constants)
 
     try:
         body = {"__new__": given, "__signature__": inspect.Signature(), "__module__": cls.__module__}

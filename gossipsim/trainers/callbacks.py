@@ -13,8 +13,9 @@ from torch import Tensor, nn
 
 from gossipsim.data.untouched import changing_datasets
 from gossipsim.nodes import Nodes
-from gossipsim.spec.given import is_instance
+from gossipsim.spec.given import is_instance, model_constants
 from gossipsim.spec.objects.generators import ignore_draws
+from gossipsim.spec.objects.model_constants import forbid_changes, require_untrained
 from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import all_gather_json, flatten_metrics
@@ -262,12 +263,15 @@ class UserCallback(Callback):
         if hook not in self._hooks:
             return None
         precedes_workers = changing_datasets() if run.step == 0 else nullcontext()
-        with precedes_workers, ignore_draws(), seeded(run.nodes.recipe.seed, None, f"{hook} at step {run.step}"):
+        draws = seeded(run.nodes.recipe.seed, None, f"{hook} at step {run.step}")
+        with precedes_workers, ignore_draws(), draws, forbid_changes():
             # To hear all ranks after each step, rank 0 would have to wait for the slowest one.
             hears_all_ranks = hook != "on_step"
             return run._run_users_hook(self._hooks[hook], *arguments, name=self._name, hears_all_ranks=hears_all_ranks)
 
     def on_start(self, run: Training) -> None:
+        if model_constants:  # only a trial pass shows which buffers the user's own layers change
+            require_untrained(run.nodes.template, run.nodes.shared_buffers)
         self._call("on_start", run)
 
     def on_step(self, run: Training) -> None:

@@ -2,6 +2,7 @@
 
 import copy
 import types
+from operator import attrgetter
 
 import pytest
 import torch
@@ -184,9 +185,89 @@ def test_equal_object_does_not_take_the_place_of_a_linked_one():
     assert run.last["test_plain"] == pytest.approx(penalize(output, Y, 0).item(), rel=1e-5)
 
 
+class Counting(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("passes", torch.zeros(()))
+
+    def forward(self, x):
+        self.passes.add_(int(self.training))
+        return x
+
+
+class Recording(nn.Module):
+    def forward(self, x):
+        self.last = x.detach()
+        return x
+
+
+class Layers(nn.Sequential):
+    """Training changes only the layers from `norm` on."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("center", X.mean(0))
+        self.frozen = nn.Linear(X.shape[1], 4).requires_grad_(False)
+        self.dropout = nn.Dropout(0.0)
+        self.norm = nn.BatchNorm1d(4, affine=False)
+        self.counting = Counting()
+        self.recording = Recording()
+        self.head = nn.Linear(4, int(Y.max()) + 1)
+
+    def forward(self, x):
+        return super().forward(x - self.center)
+
+
+class Holder:
+    def __init__(self, part, use):
+        self.part = part
+        self.use = use
+
+    def metrics(self, run):
+        return {"value": self.use(self.part)}
+
+
+def test_callbacks_read_the_constants_of_the_model():
+    model = Layers()
+    center = model.center
+    callbacks = [
+        lambda run: {"logit": run.mean_model()(center[None])[0, 0].item()},
+        Holder(model.frozen, lambda layer: layer.eval()(X).sum().item()),
+    ]
+    run = train(model, callbacks=callbacks, engine="loop")
+    assert run.last["logit"] == pytest.approx(run.model().eval()(center[None])[0, 0].item())
+    assert run.last["value"] == pytest.approx(run.model().frozen(X).sum().item())
+    assert model.frozen.training
+
+
+@pytest.mark.parametrize("name", ["head", "head.bias", "norm", "norm.running_mean", "recording"])
+def test_callback_that_holds_a_trained_part_is_refused(name):
+    model = Layers()
+    with pytest.raises(gs.ConfigError, match=rf"refers to the model that was passed \(model.{name}\)"):
+        train(model, callbacks=[Holder(attrgetter(name)(model), id)], engine="loop")
+
+
+@pytest.mark.parametrize(
+    ("name", "use", "verb"),
+    [
+        ("counting.passes", float, "refers to"),
+        ("center", lambda center: center.data.zero_().numel(), "changes"),
+        ("dropout", lambda layer: setattr(layer, "p", 0.5), "changes"),
+        ("dropout", lambda layer: layer.register_forward_hook(print).id, "changes"),
+        ("frozen", lambda layer: layer.requires_grad_(True).in_features, "changes"),
+    ],
+)
+def test_run_fails_if_a_constant_and_its_copies_diverge(name, use, verb):
+    model = Layers()
+    with pytest.raises(ValueError, match=rf"a callback {verb} the model that was passed \(model.{name}\)"):
+        train(model, callbacks=[Holder(attrgetter(name)(model), use)], engine="loop", on_error="raise")
+
+
 def test_callback_that_refers_to_the_model_is_refused_and_both_remedies_work():
     model = net()
-    with pytest.raises(gs.ConfigError, match=r"refers to the model.*run\.mean_model\(\).*copy\.deepcopy"):
+    with pytest.raises(
+        gs.ConfigError, match=r"refers to the model that was passed \(model\).*run\.mean_model\(\).*copy\.deepcopy"
+    ):
         train(model, callbacks=[lambda _: {"norm": model[0].weight.norm().item()}], engine="loop")
     initial = copy.deepcopy(model)
 

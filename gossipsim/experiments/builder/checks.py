@@ -13,6 +13,7 @@ from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.targets import parse_cost, target_columns
 from gossipsim.spec.config import Issue, Plan, RunSpec
 from gossipsim.spec.config.trainer_options import COST_NAMES
+from gossipsim.spec.objects.model_constants import REMEDY
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.algorithm import Algorithm, rules
 from gossipsim.trainers.algorithm.optimizers import OptimizerFacts
@@ -28,13 +29,9 @@ def find_errors(plan: Plan, run: RunSpec, trainer: Any, algorithm: Algorithm, fa
     yield from _check_watched_metric(trainer, facts)
     yield from _check_directions(plan, facts)
     yield from _check_cost_targets(trainer, facts)
-    if link_run_objects(run).refers_to_model:
-        yield Issue.at(
-            "trainer.params.callbacks",
-            "a callback refers to the model that was passed, but the nodes train copies of it; use run.mean_model() "
-            "for the trained weights, or a copy.deepcopy(model) made before the call for the initial weights; keep "
-            "values that a callback sets in an object without the model",
-        )
+    if part := link_run_objects(run).trained_part:
+        message = f"a callback refers to the model that was passed ({part}), but {REMEDY}"
+        yield Issue.at("trainer.params.callbacks", message)
 
 
 def _check_watched_metric(trainer: Any, facts: Facts) -> Iterator[Issue]:

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from gossipsim.spec.given import is_scheduler, linked_objects
+from gossipsim.spec.given import is_scheduler, linked_objects, model_constants
 from gossipsim.spec.introspection.references import (
     ATOMIC_TYPES,
     CONTAINERS,
@@ -39,6 +39,7 @@ from gossipsim.spec.objects.generators import (
     watch_generator,
 )
 from gossipsim.spec.objects.handles import is_handle, works_across_forks
+from gossipsim.spec.objects.model_constants import is_constant, name_parts
 from gossipsim.spec.objects.replicas import list_model_parts
 from gossipsim.spec.objects.state import GENERATORS
 from gossipsim.utils.user_code import is_user_file, is_user_object
@@ -56,12 +57,13 @@ class Group(NamedTuple):
 
     Attributes:
         steers_training: Whether the model or a function of the task shares one of the passed objects with them.
-        refers_to_model: Whether they refer to the module that was passed, of which the nodes train copies.
+        trained_part: The name of a part of the passed model that they refer to, although training changes only its
+            copies; None without one.
         local_handle: The class of a handle of theirs that only works in this process; None without one.
     """
 
     steers_training: bool = False
-    refers_to_model: bool = False
+    trained_part: str | None = None
     local_handle: str | None = None
 
 
@@ -119,7 +121,7 @@ def release_objects() -> None:
     """Resets the shared objects and forgets them. Logs and variables keep the values of the last run."""
     for restore in reversed(_after_last_run):
         restore()
-    for registry in (_groups, _before_each_run, _after_last_run, linked_objects):
+    for registry in (_groups, _before_each_run, _after_last_run, linked_objects, model_constants):
         registry.clear()
     forget_generators()
 
@@ -150,14 +152,42 @@ def _link(callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[A
         watch_generator(generator)
 
     state = _select_state(shared, reach, copied)
-    local_handles = (type(handle).__name__ for handle in handles.values() if not works_across_forks(handle))
     problem_variables = _note_variables(reach.callbacks.values(), reach.problem.values())
     shares_with_problem = bool(state & reach.problem.keys() or problem_variables)
     return Group(
         steers_training=shares_with_problem or bool(state & reach.steering & copied),
-        refers_to_model=any(id(referent) in model_parts for referent in referents),
-        local_handle=next(local_handles, None),
+        trained_part=_link_model_parts(referents, models),
+        local_handle=_name_local_handle(handles.values()),
     )
+
+
+def _link_model_parts(referents: Sequence[Any], models: Sequence[Any]) -> str | None:
+    """Notes the constants of the models among the referents. Returns the name of another part, or None."""
+    for model in models:
+        if not isinstance(model, nn.Module):
+            continue
+        parts = set(map(id, _list_parts(model)))
+        names = name_parts(model)
+        for key, part in {id(referent): referent for referent in referents if id(referent) in parts}.items():
+            if not is_constant(part, model):
+                return names.get(key, "model")
+            model_constants[key] = names[key], part
+            if isinstance(part, nn.Module):  # a callback may change its mode
+                restore = Snapshot(part.modules()).restore
+                _before_each_run.append(restore)
+                _after_last_run.append(restore)
+    return None
+
+
+def find_local_handle(callbacks: Sequence[Any]) -> str | None:
+    """:attr:`Group.local_handle` for callbacks that are named by their paths: classes and functions."""
+    reachable = [value for callback in callbacks for value in _find_reachable(callback, ()).values()]
+    referents = [referent for value in reachable for referent in list_referents(value)]
+    return _name_local_handle(_find_handles(referents).values())
+
+
+def _name_local_handle(handles: Iterable[Any]) -> str | None:
+    return next((type(handle).__name__ for handle in handles if not works_across_forks(handle)), None)
 
 
 def _select_state(shared: dict[int, Any], reach: _Reach, copied: set[int]) -> set[int]:
