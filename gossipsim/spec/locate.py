@@ -15,6 +15,7 @@ from gossipsim.spec.stored_paths import GIVEN, OWN_LOOP
 from gossipsim.spec.trust import find_object_refusal, find_path_refusal, get_allowed_prefixes
 from gossipsim.utils.import_path import get_import_path, get_locate_cache
 from gossipsim.utils.text import did_you_mean, format_install_hint, suggest_method
+from gossipsim.utils.user_code import loaded_by_command
 
 UNIX_MODULES = ("fcntl", "resource")
 """Modules of the standard library that gossipsim needs, and that Windows does not have."""
@@ -86,6 +87,8 @@ def _resolve_path(path: str) -> Any:
         raise LocateError(f"'{path}' is not a dotted path{hint}")
     if refusal := find_path_refusal(path):
         raise LocateError(refusal)
+    if parts[0] not in _USUAL_LIBRARIES:
+        loaded_by_command.add(parts[0])
     target: Any = _import_module(parts[0])
     if target is None:
         raise LocateError(_describe_missing_module(path))

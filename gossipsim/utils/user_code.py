@@ -19,6 +19,9 @@ PACKAGE_FOLDER = os.path.dirname(os.path.dirname(__file__))
 _INSTALL_FOLDERS = frozenset({"site-packages", "dist-packages"})
 _LIBRARY_PREFIXES = PACKAGE_FOLDER + os.sep, sysconfig.get_path("stdlib") + os.sep, "<frozen"
 
+loaded_by_command: set[str] = set()
+"""The packages and scripts that a configuration or a command has named, other than usual libraries such as torch."""
+
 
 @lru_cache(maxsize=1 << 14)
 def is_user_file(file: str | os.PathLike[str] | None) -> bool:

@@ -11,13 +11,15 @@ from torch import Tensor, nn
 
 from gossipsim.data.in_memory import Held, convert_tensors, scale_bytes
 from gossipsim.data.problem import Problem
+from gossipsim.experiments.builder.cache import cached
 from gossipsim.models.transformers_models import LabelsPer
 from gossipsim.spec.config import RunSpec
 from gossipsim.spec.config.origins import abbreviate_names, config_error
 from gossipsim.spec.given import find_object_paths
 from gossipsim.spec.introspection.own_code import iter_class_paths
 from gossipsim.spec.introspection.references import find_reachable, list_referents
-from gossipsim.spec.objects.groups import Group, is_adapter, link_objects
+from gossipsim.spec.locate import locate_or_none
+from gossipsim.spec.objects.groups import Group, find_local_handle, is_adapter, link_objects
 from gossipsim.spec.stored_paths import GIVEN
 from gossipsim.tasks.batches import parse_step_results
 from gossipsim.tasks.dataset import DatasetTask
@@ -100,6 +102,16 @@ def link_run_objects(run: RunSpec) -> Group:
     specs = run.trainer["params"].get("callbacks"), [*functions, run.task["class"]], run.model
     callbacks, of_task, models = ([path.value for path in find_object_paths(spec)] for spec in specs)
     return link_objects(callbacks, of_task, models, _list_problem_parts(run) if callbacks else ())
+
+
+def find_callback_handle(run: RunSpec) -> str | None:
+    """The class of an object of the callbacks that only works in this process, such as an open log; or None."""
+    callbacks = run.trainer["params"].get("callbacks")
+    if not callbacks:
+        return None
+    paths = [path for path in iter_class_paths(callbacks) if not find_object_paths(path)]
+    of_named = cached("handle of callbacks", paths, lambda: find_local_handle(list(map(locate_or_none, paths))))
+    return link_run_objects(run).local_handle or of_named
 
 
 def _list_problem_parts(run: RunSpec) -> list[Any]:

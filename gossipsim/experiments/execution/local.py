@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import Any
 
 from gossipsim.experiments.builder.cache import list_cached
-from gossipsim.experiments.builder.inspection import link_run_objects
+from gossipsim.experiments.builder.inspection import find_callback_handle
 from gossipsim.experiments.builder.tasks import load_task, task_key
 from gossipsim.experiments.execution.executor import (
     FindMore,
@@ -176,7 +176,7 @@ class LocalExecutor:
 
 def find_fork_problem(run: RunSpec) -> str | None:
     """Why a run must stay in this process; None if forked processes can execute it."""
-    if handle := link_run_objects(run).local_handle:
+    if handle := find_callback_handle(run):
         return f"a callback holds a {handle}, which only works in this process"
     return run.fork_problem
 

@@ -28,6 +28,7 @@ from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import COMMAND, use_spelling
 from gossipsim.utils.text_table import Column, fit_table
+from gossipsim.utils.user_code import loaded_by_command
 from gossipsim.utils.write_errors import CannotWrite
 
 P = ParamSpec("P")
@@ -44,7 +45,7 @@ _RESTARTING_FLAGS = ("--new", "--no-skip-existing")
 
 
 def run_app(app: typer.Typer) -> None:
-    """Runs a program. After an interrupt, it exits at once, without waiting for torch to shut down."""
+    """Runs a program. Unless the user's code has run, it does not wait for torch to shut down."""
     # Idle threads of OpenBLAS would spin for 2^28 cycles after every start and fork.
     os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
     keep_freed_memory()
@@ -59,7 +60,7 @@ def run_app(app: typer.Typer) -> None:
     except SystemExit as exit_request:
         if output.has_failed():
             raise SystemExit(FAILED) from exit_request
-        if exit_request.code == INTERRUPTED:
+        if exit_request.code == INTERRUPTED and not loaded_by_command:
             sys.stderr.flush()
             os._exit(INTERRUPTED)
         raise
@@ -76,6 +77,8 @@ def run_app(app: typer.Typer) -> None:
 
 def _skip_final_collections() -> None:
     """Keeps Python from visiting all objects of torch several times while it shuts down."""
+    if loaded_by_command:  # the last collection closes the files that the user's code has left open
+        return
     # Extensions built with nanobind, such as triton, would print their uncollected objects as leaks.
     if not any(metaclass.__module__ == "nanobind" for metaclass in type.__subclasses__(type)):
         gc.freeze()

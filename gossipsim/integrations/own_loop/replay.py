@@ -47,7 +47,7 @@ from gossipsim.integrations.own_loop.team import (
 from gossipsim.integrations.own_loop.trace import Header, Trace, hash_row, read_trace
 from gossipsim.spec.config.origins import abbreviate_names
 from gossipsim.utils.streams import save_generators
-from gossipsim.utils.user_code import is_user_file
+from gossipsim.utils.user_code import is_user_file, loaded_by_command
 from gossipsim.world.group_transport import GroupTransport
 from gossipsim.world.timeout import ProgressWatch
 from gossipsim.world.transport import Transfer, Transport
@@ -109,6 +109,7 @@ class ReplayedRank(Trace):
         REPLAYED_RANK.set(self)
         torch.set_num_threads(self._header.threads)
         torch.manual_seed(self._header.torch_seed)
+        loaded_by_command.add(str(script))
         try:
             runpy.run_path(str(script), run_name="__main__")
         except SystemExit as request:
