@@ -716,7 +716,8 @@ def compatibility() -> str:
         "## Engines",
         "The [engine](../speed.md#engines) `loop` supports everything. `auto` selects another one only if it supports "
         "all features of the run, implements all operations of the model, and agrees with PyTorch in a trial. "
-        "*On request* means that the engine must be set by name. A name without brackets covers all its forms.",
+        "*On request* means that the engine must be set by name, which `stacked` always must on a CPU. "
+        "A name without brackets covers all its forms.",
         _engine_support(),
     ]
     return _replace_generated_part("reference/compatibility.md", "\n\n".join(sections))
@@ -767,8 +768,7 @@ def _engine_support() -> str:
         "`closed`": support.CLOSED,
         "`fast` (compiled)": support.COMPILED_LOOP,
         "`fast` (kernels)": support.CONVOLUTIONAL,
-        "`stacked` (CPU)": support.STACKED,
-        "`stacked` (GPU)": support.STACKED_ON_GPU,
+        "`stacked`": support.STACKED,
         "`functions`": support.FUNCTIONS,
     }
     features: dict[tuple[str, str], list[str]] = {}

@@ -53,7 +53,7 @@ class Engine(ABC):
     Attributes:
         name: "loop", "stacked", "closed", "fast" or "functions".
         is_layout_invariant: Whether results for a node depend on that node alone, on every process.
-            Then :meth:`compute_objectives` need not be compared with a node-by-node evaluation.
+            Only then do evaluations use :meth:`compute_objectives`.
         shares_models: Whether several nodes share a model and an optimizer, so there are no individual nodes.
         autograd_reason: Why a compiled engine has used autograd for a hosted node, or None.
         separation_reason: Why each node of an engine with compiled layers has a model of its own, or None.

@@ -14,7 +14,7 @@ from gossipsim.engines.edits import find_edited_oracle
 from gossipsim.engines.layout import RowLayout, list_trainable_parameters
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.optimizer_state import has_train_eval_modes
-from gossipsim.engines.support import GLOBAL_HOOKS_REASON, STACKED, STACKED_ON_GPU, Feature, Refusal, Support
+from gossipsim.engines.support import GLOBAL_HOOKS_REASON, Feature, Refusal, Support
 from gossipsim.optim.constraints.custom import may_call_set
 from gossipsim.optim.stacking import find_stacking_obstacle, is_elementwise
 from gossipsim.spec.introspection.python_code import CodeReport, is_built_in, read_code
@@ -65,7 +65,6 @@ class RunProfile:
         self.recipe, self.features = recipe, dict(_describe_settings(recipe, on_gpu))
         self.code, self.module_types, self.elementwise = CodeReport(), set[type](), False
         self._structure: Hashable = None
-        self._stacking = STACKED_ON_GPU if on_gpu else STACKED
         if recipe.privacy is not None or Feature.PLAIN_LOOP in self.features:
             return
         model = recipe.initial_model(0)
@@ -83,10 +82,6 @@ class RunProfile:
     def find_refusal(self, support: Support) -> Refusal | None:
         """Why an engine does not support these features, or None."""
         return support.find_refusal(self.features, requested=self.recipe.engine != "auto")
-
-    def find_stacking_refusal(self, *, requested: bool) -> Refusal | None:
-        """Why the engine "stacked" does not support these features on the run's device, or None."""
-        return self._stacking.find_refusal(self.features, requested=requested)
 
     def find_separation_reason(self) -> str | None:
         """Why nodes with their own optimizer states cannot share a model and the optimizer's settings, or None."""
@@ -164,7 +159,8 @@ def _describe_buffers(recipe: NodeConfig, model: nn.Module, keys: Sequence[int],
         yield Feature.FROZEN_PARAMETERS, describe("frozen parameters")
     if not all(buffer.is_floating_point() for buffer in buffers):
         yield Feature.INTEGER_BUFFERS, describe("buffers")
-    if recipe.init == "same" or not (buffers and keys) or is_frozen or (has_floats and not on_gpu):
+    may_stack = on_gpu or recipe.engine == "stacked"
+    if recipe.init == "same" or not (buffers and keys) or is_frozen or (has_floats and not may_stack):
         return
     first_buffers = dict(recipe.initial_model(keys[0]).named_buffers())
     for name, value in (named for key in keys[1:] for named in recipe.initial_model(key).named_buffers()):

@@ -63,7 +63,7 @@ class FunctionEngine(StackedEngine):
 
     def __init__(self, context: EngineContext, *, shares_backward: bool, may_trace: bool) -> None:
         rows = range(len(context.ids))
-        super().__init__(context, bitwise=True, block_ranges=[rows])
+        super().__init__(context, [rows])
         assert isinstance(context.task, FunctionTask)
         owners = [int(context.train.take_labels(context.batches.shard(k)[:1])[0, 0]) for k in rows]
         self._objectives = [context.task.objectives[owner] for owner in owners]

@@ -89,20 +89,13 @@ def allocate_zero_rows(n: int, d: int, dtype: torch.dtype, device: torch.device)
     return allocate_padded((n, d), like).zero_()
 
 
-def allocate_padded(shape: Sequence[int], like: torch.Tensor, *, gap: bool = False) -> torch.Tensor:
-    """An uninitialized tensor of `shape` (n, ...), with the dtype and device of `like` and n aligned parts.
-
-    Args:
-        gap: Leave a gap between the parts even if they would be aligned without it. torch then treats each part as a
-            tensor of its own.
-    """
+def allocate_padded(shape: Sequence[int], like: torch.Tensor) -> torch.Tensor:
+    """An uninitialized tensor of `shape` (n, ...), with the dtype and device of `like` and n aligned parts."""
     n = shape[0]
     size = math.prod(shape[1:])
     # The allocator aligns the first part. The others are aligned if the stride is a multiple of the unit.
     unit = max(1, ALIGNMENT // like.element_size())
     stride = (size + unit - 1) // unit * unit
-    if gap and stride == size:
-        stride += unit
     return like.new_empty(n, stride)[:, :size].view(shape)
 
 

@@ -45,8 +45,6 @@ from gossipsim.world.gpus import measure_gpu_share
 MIN_STACKED_NODES = 4
 """With fewer nodes per process, stacking them gains nothing."""
 
-TOO_FEW_NODES = f"fewer than {MIN_STACKED_NODES} nodes in this process"
-
 MIN_BATCH_PRODUCTS = 1 << 17
 """With fewer multiplications per batch, a loss that needs autograd for each node costs more than compilation saves."""
 
@@ -171,7 +169,7 @@ def _plan_plain_loop(request: Request) -> Plan | Refusal:
         return Plan(LoopEngine, "loop", f"{method} was edited")
     reason = request.recipe.get_loop_reason(on_gpu=request.on_gpu)
     if reason is not None or request.has_one_node:
-        return Plan(LoopEngine, "loop", reason or TOO_FEW_NODES)
+        return Plan(LoopEngine, "loop", reason or "the run has one node")
     return NOT_APPLICABLE
 
 
@@ -284,37 +282,29 @@ def _plan_faster_kernels(request: Request) -> Plan | Refusal:
 
 def _plan_stacked(request: Request) -> Plan | Refusal:
     """The engine "stacked" on request: whenever it works."""
-    plan = Plan(partial(StackedEngine, bitwise=False), "stacked", "requested", empty_engine=EmptyEngine)
-    return request.profile.find_stacking_refusal(requested=True) or plan
+    plan = Plan(StackedEngine, "stacked", "requested", empty_engine=EmptyEngine)
+    return request.profile.find_refusal(support.STACKED) or plan
 
 
-def _plan_stacked_after_trial(request: Request) -> Plan | Refusal:
-    """The engine "stacked" for "auto": if a trial has the results of the loop, and is faster."""
+def _plan_stacked_on_gpu(request: Request) -> Plan | Refusal:
+    """The engine "stacked" for "auto": if a trial has the results of the loop, up to rounding."""
     context = request.context
+    if not request.on_gpu:  # on a CPU, the bits must not depend on the number of processes
+        return NOT_APPLICABLE
     if context is None or len(context.ids) < MIN_STACKED_NODES:
-        return Refusal(TOO_FEW_NODES)
-    if request.recipe.threads > 1 and not request.on_gpu:  # they divide all nodes differently from the trial's few
-        return Refusal("with several threads, stacking can change the last bits")
+        return Refusal(f"fewer than {MIN_STACKED_NODES} nodes in this process")
     if 2 * context.X[:1].nbytes > get_block_bytes(context.X.device):
         return Refusal("stacking does not speed up models of this size")  # a trial would double the memory
-    if refusal := request.profile.find_stacking_refusal(requested=False) or _check_gpu_memory(context):
+    if refusal := support.STACKED.find_refusal(request.profile.features, requested=False) or _check_gpu_memory(context):
         return refusal
     if not (request.recipe.may_try_loss and request.profile.may_try_oracles):
         return Refusal("the loss or an oracle may have effects")
-    subject = "stacked", len(context.ids), context.X.device.type
-    trial = request.profile.compute_once(subject, lambda: try_stacking(context, request.shards))
-    if isinstance(trial, Refusal):
-        return trial
-    make = partial(StackedEngine, bitwise=not request.on_gpu, exact_losses=trial.exact_losses)
-    if request.on_gpu:
-        return _check_blocks(context) or Plan(make, "stacked", "equal up to rounding")
-    return Plan(make, "stacked", f"{trial.speedup:.1f} times as fast as the loop, bitwise identical")
+    refusal = request.profile.compute_once(("stacked", len(context.ids)), lambda: try_stacking(context, request.shards))
+    return refusal or _check_blocks(context) or Plan(StackedEngine, "stacked", "equal up to rounding")
 
 
 def _check_gpu_memory(context: EngineContext) -> Refusal | None:
     """Refuses runs whose copies may not fit. Activations need no count: if they do not fit, the loop takes over."""
-    if not context.X.is_cuda:
-        return None
     model = context.recipe.initial_model(0, context.X.device)
     tensors = [*context.layout.buffers_of(model).values(), *(context.train.as_tensors() or ())]
     shared_bytes = sum(tensor.nbytes for tensor in tensors if tensor.layout == torch.strided)
@@ -330,7 +320,7 @@ def _check_blocks(context: EngineContext) -> Refusal | None:
     if context.recipe.has_loaders and (sizes != sizes[0]).any(0).mean() > 0.5:
         return Refusal("the nodes' batches differ in size in most steps")
     # A block launches as many operations as up to four nodes of the loop.
-    blocks = list(plan_blocks(context, context.recipe.initial_model(0, context.X.device).eval()))
+    blocks = list(plan_blocks(context))
     if len(blocks) * MIN_STACKED_NODES > len(context.ids):
         return Refusal(f"blocks would have fewer than {MIN_STACKED_NODES} nodes")
     return None
@@ -344,6 +334,6 @@ CANDIDATES = (
     Candidate(_plan_compiled_layers, ("auto", "fast"), is_compiled=True),
     Candidate(_plan_faster_kernels, ("auto", "fast"), is_compiled=True),
     Candidate(_plan_stacked, ("stacked",), is_local=True),
-    Candidate(_plan_stacked_after_trial, ("auto",), is_local=True),
+    Candidate(_plan_stacked_on_gpu, ("auto",), is_local=True),
 )
 """The first one with a plan takes the run. If all refuse, "auto" uses the loop."""

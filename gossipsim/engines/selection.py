@@ -3,7 +3,7 @@
     closed     linear models with a loss in closed form: machine code for all nodes, equal to PyTorch up to rounding
     fast       neural networks: machine code or faster kernels, equal to PyTorch up to rounding
     functions  the Python functions of `minimize`: traces or direct calls, and one optimizer
-    stacked    all nodes in one forward and backward pass
+    stacked    all nodes in one forward and backward pass, equal to PyTorch up to rounding
     loop       one node after the other; works for every model and optimizer
 
 The first of the :data:`CANDIDATES` that has a plan for the run takes it. A candidate must declare all features of the
@@ -12,15 +12,13 @@ run (:mod:`~gossipsim.engines.support`), implement all operations of the model, 
 enter it in `CANDIDATES`.
 
 "auto" selects "closed" or "fast" for several nodes if possible. That depends only on the run, so all processes select
-the same. Otherwise it selects "stacked" if a trial on a few nodes is bitwise identical to the loop and faster.
-Processes may then use different engines, which changes nothing but speed.
+the same. On a GPU it selects "stacked" instead, if a trial on a few nodes agrees with the loop. No clock takes part in
+the selection, since results must not depend on one.
 
 A requested "fast" selects "closed" for linear models, and means "auto" on a GPU.
 
-If "stacked" is requested, it is used whenever it works. Its rules for convolutions and some norms are not bitwise
-identical to those for one node, so the last bits can depend on the number of processes. On a GPU, last bits differ in
-any case. There "auto" selects "stacked" if gradients agree up to rounding, without timing it: results must not depend
-on a clock.
+A requested "stacked" is used whenever it works. Its last bits can depend on the number of processes, so "auto" never
+selects it on a CPU.
 """
 
 from __future__ import annotations
@@ -78,15 +76,13 @@ def select_engine(request: Request, world: World, *, compiled: bool = True, laye
         return common
     local = _choose_first((candidate for candidate in candidates if candidate.is_local), request, context, world)
     if isinstance(local, Choice):
-        choice = local
-    elif request.engine == "auto":
-        loop = JointStepEngine if gains_from_joint_steps(context, request.profile) else LoopEngine
-        choice = Choice(loop(context), "loop", local.reason)
-    else:
-        raise ValueError(format_refusal(combine_refusals([common, local]).reason, request.engine))
-    if common in (NOT_APPLICABLE, local):
-        return choice
-    return choice._replace(reason=f"{choice.reason}; not compiled: {common.reason}")
+        return local
+    refusal = combine_refusals([common, local])
+    if request.engine != "auto":
+        raise ValueError(format_refusal(refusal.reason, request.engine))
+    loop = JointStepEngine if gains_from_joint_steps(context, request.profile) else LoopEngine
+    reason = "the run began without compiled code" if refusal is NOT_APPLICABLE else refusal.reason
+    return Choice(loop(context), "loop", reason)
 
 
 @trial_mode()

@@ -1,9 +1,8 @@
 """The features that a run can have, those that each engine supports, and an engine's reasons to refuse a run.
 
 An engine takes a run only if it lists all of the run's features. The loop supports everything, so a new feature runs
-there until an engine declares it. The operations of engines are listed in the same way: `RULES` of
-:mod:`~gossipsim.engines.stacked.tensor`, the handlers of :mod:`~gossipsim.engines.fast.tracing`, and `LINEAR_MODULES`
-of "closed".
+there until an engine declares it. The operations of compiled engines are listed in the same way: the handlers of
+:mod:`~gossipsim.engines.fast.tracing`, and `LINEAR_MODULES` of "closed".
 The tables in docs/reference/compatibility.md are generated from this module.
 """
 
@@ -147,9 +146,18 @@ FUNCTIONS = Support({Feature.SHARD_GRADIENTS, Feature.INEXACT_OPTIMIZER})
 """Of the inexact optimizers, it takes only those that call the user's oracle for each row."""
 
 STACKED = Support(
-    {Feature.AUGMENTATION, Feature.INTEGER_BUFFERS, Feature.DROPS},
-    on_request={
+    {
+        Feature.LOADERS,
+        Feature.BF16,
+        Feature.SOFT_TARGETS,
+        Feature.CLIPPING,
+        Feature.AUGMENTATION,
+        Feature.FLOAT_BUFFERS,
+        Feature.INTEGER_BUFFERS,
         Feature.INEXACT_OPTIMIZER,
+    },
+    on_request={
+        Feature.DROPS,
         Feature.FORWARD_HOOKS,
         Feature.WRAPPED_FORWARD,
         Feature.MODEL_STATE,
@@ -157,13 +165,7 @@ STACKED = Support(
         Feature.UNKNOWN_LOSS_CODE,
     },
 )
-
-STACKED_ON_GPU = Support(
-    (STACKED.always - {Feature.DROPS})
-    | {Feature.LOADERS, Feature.BF16, Feature.SOFT_TARGETS, Feature.CLIPPING}
-    | {Feature.FLOAT_BUFFERS, Feature.INEXACT_OPTIMIZER},
-    on_request=STACKED.on_request | {Feature.DROPS},
-)
+"""The engine "stacked", which "auto" selects only on a GPU."""
 
 
 # Why an engine does not take a run, or cannot continue it.

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -28,13 +26,12 @@ from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, seeded
 from gossipsim.utils.torch_private import pytree
 from gossipsim.utils.trials import TRIAL_ERRORS
-from gossipsim.world.gpus import read_synced_clock
 
 TRIAL_SAMPLES = 6
 """Number of training samples in the comparison."""
 
-TRIAL_NODES, TRIAL_NODES_ON_GPU, COMPARED_NODES = 64, 4, 6
-"""Number of nodes in a trial of stacked nodes, and of those that are compared with the loop."""
+TRIAL_NODES = 4
+"""Number of nodes in a trial of stacked nodes."""
 
 
 def iter_trial_models(recipe: NodeConfig) -> Iterator[nn.Module]:
@@ -149,7 +146,7 @@ def try_stacked_forward_pass(
             batches = recipe.order([shard], recipe.batch_size, recipe.seed, ids)
             streams = Streams(recipe.seed, ids, device)
             context = EngineContext(ids, ids, task, recipe, layout, X, train, batches, streams, Finiteness(1))
-            StackedEngine(context, bitwise=False).try_forward_pass()
+            StackedEngine(context).try_forward_pass()
     except Unstackable as error:
         return Refusal(str(error))
     except TRIAL_ERRORS:  # from custom code; the run will raise it with its location
@@ -157,74 +154,48 @@ def try_stacked_forward_pass(
     return None
 
 
-class StackingTrial(NamedTuple):
-    """Whether the losses of stacked nodes are bitwise identical too, and their speedup over the loop."""
-
-    exact_losses: bool
-    speedup: float
-
-
-def try_stacking(context: EngineContext, shards: Sequence[Tensor]) -> StackingTrial | Refusal:
-    """Compares gradients, steps and times of the stacked engine with those of the loop, on some of the nodes."""
-    count = min(len(context.ids), TRIAL_NODES_ON_GPU if context.X.is_cuda else TRIAL_NODES)
-    compared = np.unique(np.linspace(0, count - 1, min(count, COMPARED_NODES)).astype(int)).tolist()
-    bitwise = context.X.device.type == "cpu"
+def try_stacking(context: EngineContext, shards: Sequence[Tensor]) -> Refusal | None:
+    """Why the gradients or the steps of a few stacked nodes differ from those of the loop, or None."""
     try:
-        stacked = StackedEngine(_copy_nodes(context, shards, list(range(count))), bitwise=bitwise, exact_losses=True)
-        loop = LoopEngine(_copy_nodes(context, shards, compared))
-        _perturb_rows(stacked._context.X)
-        loop._context.X.copy_(stacked._context.X[compared])
-        G, expected = torch.zeros_like(stacked._context.X), torch.zeros_like(loop._context.X)
-        stacked.compute_gradients(range(count), None, G, True)
-        stacked.buffers()  # raises if they depend on data
-        loop.compute_gradients(range(len(compared)), None, expected, True)
-        if (reason := _compare_stacked(stacked, loop, compared, G, expected)) is not None:
-            return Refusal(reason)
-        exact_losses = not bitwise or torch.equal(stacked.losses()[compared], loop.losses())
-        speedup = (
-            _time_step(loop, len(compared), G.device) / _time_step(stacked, count, G.device) if bitwise else math.inf
-        )
+        return _compare_stacked(StackedEngine(_copy_nodes(context, shards)), LoopEngine(_copy_nodes(context, shards)))
     except Unstackable as error:
         return Refusal(str(error))
     except TRIAL_ERRORS as error:  # from custom code; if it is a bug, the loop will raise it with its location
         return refuse_after_error(error)
-    if speedup <= 1:
-        return Refusal(f"stacking is slower here ({speedup:.2f} times as fast)")
-    return StackingTrial(exact_losses, speedup)
 
 
-def _compare_stacked(
-    stacked: StackedEngine, loop: LoopEngine, rows: list[int], G: Tensor, expected: Tensor
-) -> str | None:
-    """How the gradients G of some stacked nodes, or their parameters after a step, differ from the loop's; or None."""
-
+def _compare_stacked(stacked: StackedEngine, loop: LoopEngine) -> Refusal | None:
     def are_close(values: Tensor, reference: Tensor) -> bool:
-        if values.is_cuda:
-            return bool((values - reference).norm() <= RELU_TOLERANCE * reference.norm())
-        return torch.equal(values, reference)
+        return bool((values - reference).norm() <= RELU_TOLERANCE * reference.norm())
 
-    mismatch = "differ" if G.is_cuda else "are not bitwise identical"
-    if not are_close(G[rows], expected):
-        return f"stacked gradients {mismatch}"
+    X, loop_X = stacked._context.X, loop._context.X
+    rows = range(len(X))
+    _perturb_rows(X)
+    loop_X.copy_(X)
+    G, expected = torch.zeros_like(X), torch.zeros_like(X)
+    stacked.compute_gradients(rows, None, G, True)
+    stacked.buffers()  # raises if shared ones depend on data
+    loop.compute_gradients(rows, None, expected, True)
+    if not are_close(G, expected):
+        return Refusal("stacked gradients differ")
     if any(block.unused for block in stacked.blocks):
-        return "some parameters have no gradient, perhaps only on some nodes"
-    start = loop._context.X.clone() if G.is_cuda else 0
-    stacked.step(range(len(G)), G)
-    loop.step(range(len(rows)), G[rows])
-    return (
-        None if are_close(stacked._context.X[rows] - start, loop._context.X - start) else f"stacked updates {mismatch}"
-    )
+        return Refusal("some parameters have no gradient, perhaps only on some nodes")
+    start = X.clone()
+    stacked.step(rows, G)
+    loop.step(rows, G)
+    return None if are_close(X - start, loop_X - start) else Refusal("stacked updates differ")
 
 
-def _copy_nodes(context: EngineContext, shards: Sequence[Tensor], rows: list[int]) -> EngineContext:
-    """Copies of a few nodes, for trial runs without side effects."""
+def _copy_nodes(context: EngineContext, shards: Sequence[Tensor]) -> EngineContext:
+    """Copies of the first nodes, for trial runs without side effects."""
     recipe = replace(context.recipe, bf16=False)  # its rounding would hide a difference
+    rows = range(min(len(context.ids), TRIAL_NODES))
     keys = [context.keys[k] for k in rows]
     batch_size = int(predict_batch_sizes(context).max()) if recipe.has_loaders else recipe.batch_size
     return replace(
         context,
         recipe=replace(recipe, order=Batches),
-        ids=range(len(rows)),
+        ids=rows,
         keys=keys,
         X=allocate_zero_rows(len(rows), context.layout.d, context.X.dtype, context.X.device),
         batches=Batches([shards[k] for k in rows], batch_size, recipe.seed, keys),
@@ -234,16 +205,5 @@ def _copy_nodes(context: EngineContext, shards: Sequence[Tensor], rows: list[int
 
 
 def _perturb_rows(X: torch.Tensor) -> None:
-    """Adds noise to the rows: equal rows, or zeros, would give identical bits by any method."""
+    """Adds noise to the rows: equal rows, or zeros, would hide a mix-up of the nodes."""
     X.add_(torch.randn(X.shape, generator=torch.Generator().manual_seed(0), dtype=X.dtype).to(X.device), alpha=0.1)
-
-
-def _time_step(engine: Engine, count: int, device: torch.device) -> float:
-    """Seconds per node and step, the best of three."""
-    rows, times = range(count), []
-    for _ in range(3):
-        started = read_synced_clock(device)
-        engine.forget_batches(rows)
-        engine.descend(rows, False)
-        times.append(read_synced_clock(device) - started)
-    return min(times) / count

@@ -72,8 +72,8 @@ def degenerate(config: Config, steps: int = 12) -> None:
     """A single node is bitwise identical to a hand-written PyTorch loop."""
     config = _keep_first_client(config)
     overrides = {"network": {"nodes": 1, "topology": "gossipsim.network.complete"}, "trainer.params.steps": steps}
-    if getattr(parts_of(config, overrides).trainer, "engine", None) in ("closed", "fast"):
-        overrides["trainer.params.engine"] = "auto"  # those two are equal only up to rounding
+    if getattr(parts_of(config, overrides).trainer, "engine", None) in ("closed", "fast", "stacked"):
+        overrides["trainer.params.engine"] = "auto"  # those are equal only up to rounding
     with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder:
         actual = execute_first_run(config, 1, Path(folder), overrides).parameters()[0]
     with single_thread_mode():

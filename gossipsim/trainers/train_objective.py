@@ -51,7 +51,6 @@ class TrainObjective:
         self._objective = objective
         self._optimum = plan.optimum if plan.optimum is not None and self._belongs_to_problem(plan.optimum) else None
         self._chunk = metrics.find_chunk_sizes(train)[0]  # runs the model before it has the state of any node
-        self._stacks_objectives: bool | None = None  # whether the engine evaluates all objectives at once, same bits
 
         self._last_shards = self._draw_subsets(plan.last_samples)
         self._earlier_shards = self._draw_subsets(plan.samples)
@@ -66,10 +65,7 @@ class TrainObjective:
 
     def select_samples(self, *, is_last: bool) -> None:
         """Selects the samples of further evaluations: those of the last one, or of the earlier ones."""
-        shards = self._last_shards if is_last else self._earlier_shards
-        if shards is not self._shards:
-            self._shards = shards
-            self._stacks_objectives = None
+        self._shards = self._last_shards if is_last else self._earlier_shards
 
     # The objective
 
@@ -96,7 +92,7 @@ class TrainObjective:
         if not may_disagree:
             self._reported.model_at(row)
         if G is None:
-            losses = self._model.attempt(lambda: self._evaluate_objectives(row), None)
+            losses = self._model.attempt(self._evaluate_objectives, None)
         else:
             with self._model.differentiating():
                 losses = self._model.attempt(lambda: self._measure_shards(list(G)), None)
@@ -120,37 +116,11 @@ class TrainObjective:
             losses.append(loss)
         return torch.tensor(losses, dtype=torch.float64)
 
-    def _evaluate_objectives(self, row: torch.Tensor) -> torch.Tensor:
-        """f_i(row) on the shards of the hosted nodes, (n,) float64. The evaluation model must be at `row`."""
-        if self._stacks_objectives is None:
-            is_full = self._shards is self._plan.shards  # engines may keep the samples of their shards
-            self._stacks_objectives = (
-                is_full and max(map(len, self._shards), default=0) <= self._chunk and self._can_stack(row)
-            )
-            self._model.move_to(row)
-        if (
-            self._stacks_objectives
-            and (objectives := self._nodes.engine.compute_objectives(row, self._shards, self._chunk)) is not None
-        ):
-            return objectives
+    def _evaluate_objectives(self) -> torch.Tensor:
+        """f_i at the row of the evaluation model, on the shards of the hosted nodes: (n,) float64."""
         if isinstance(self._objective, LocalObjective):
             return torch.tensor(self._objective.measure_each(self._shards), dtype=torch.float64)
         return self._measure_shards([None] * len(self._shards))
-
-    @trial_mode()
-    def _can_stack(self, row: torch.Tensor) -> bool:
-        """Whether the engine evaluates all objectives at once, bitwise identical to one after the other.
-
-        Compares them at a random point, because special ones such as zero give equal bits by any method.
-        """
-        if not self._nodes.recipe.may_try_loss:
-            return self._nodes.engine.name == "functions"  # it calls the objectives one by one
-        nearby = row + torch.randn(row.shape, generator=torch.Generator().manual_seed(0)).to(row)
-        stacked = self._nodes.engine.compute_objectives(nearby, self._shards, self._chunk)
-        if stacked is None:
-            return False
-        self._model.move_to(nearby)
-        return all(float(stacked[k]) == self._objective(self._shards[k]) for k in (0, -1))
 
     def _average_over_nodes(self, values: torch.Tensor) -> float:
         """The mean over the honest nodes of one float64 number per hosted node."""

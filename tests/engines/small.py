@@ -7,7 +7,9 @@ from torch import nn
 from torch.optim import SGD
 
 from gossipsim.nodes import NodeConfig, Nodes
+from gossipsim.utils.torch_private import pytree
 from gossipsim.world import World
+from gossipsim.world.transport import SingleProcessTransport
 from tests.engines.tasks import Softmax
 
 
@@ -19,7 +21,7 @@ def sgd(model):
     return SGD(model.parameters(), lr=0.1, momentum=0.5)
 
 
-def build_nodes(engine, model=mlp, optimizer=sgd, schedule=None, loss=None, shape=(5,), **settings):
+def build_nodes(engine, model=mlp, optimizer=sgd, schedule=None, loss=None, shape=(5,), device="cpu", **settings):
     """Four nodes, in two blocks with batches of 6 and 8 samples."""
 
     def build_optimizer(module):
@@ -33,7 +35,14 @@ def build_nodes(engine, model=mlp, optimizer=sgd, schedule=None, loss=None, shap
     train = torch.randn(52, *shape, generator=stream).double(), torch.randint(3, (52,), generator=stream)
     settings = {"batch_size": 8, "dtype": torch.float64, "engine": engine} | settings
     recipe = NodeConfig(lambda: model().double(), build_optimizer, **settings)
-    return Nodes(World(4), task, recipe, list(torch.arange(52).split([6, 6, 20, 20])), train)
+    world = World(4, SingleProcessTransport(device))
+    shards = list(torch.arange(52).split([6, 6, 20, 20]))
+    return Nodes(world, task, recipe, shards, tuple(values.to(world.device) for values in train))
+
+
+def copy_states(nodes):
+    """The states of the nodes as a checkpoint returns them: no two share a tensor."""
+    return pytree.tree_map_only(torch.Tensor, torch.clone, nodes.node_states())
 
 
 class Frozen(nn.Sequential):

@@ -14,7 +14,10 @@ from gossipsim.nodes import Nodes
 from gossipsim.spec.config import plan
 from gossipsim.world import World
 from tests import helpers
-from tests.engines.small import Frozen  # noqa: F401  # `_config` finds models by their names
+from tests.engines.small import (
+    Frozen,  # noqa: F401  # `_config` finds models by their names
+    copy_states,
+)
 
 NODES = 5
 
@@ -119,7 +122,7 @@ def test_stacked_buffers_equal_those_of_the_loop() -> None:
     loop, stacked = (nodes.engine.buffers() for nodes in engines.values())
     assert [own.keys() for own in stacked] == [own.keys() for own in loop]
     assert [int(own["seen"]) for own in stacked] == [int(own["seen"]) for own in loop] == [3] * NODES
-    assert torch.equal(engines["stacked"].X, engines["loop"].X)
+    torch.testing.assert_close(engines["stacked"].X, engines["loop"].X)
 
 
 @pytest.mark.slow
@@ -127,8 +130,6 @@ def test_nodes_with_different_buffers_are_not_stacked() -> None:
     assert _nodes(_config("Signed", engine="stacked")).engine.name == "stacked"
     with pytest.raises(ValueError, match=r"Signed has the buffer signs, which can differ between nodes"):
         _nodes(_config("Signed", engine="stacked", init="independent"))
-    with pytest.raises(ValueError, match=r"Belongings has buffers, which can differ between nodes"):
-        _nodes(_config("Belongings", engine="stacked"))
     with pytest.raises(ValueError, match=r"Frozen has frozen parameters, which can differ between nodes"):
         _nodes(_config("Frozen", engine="stacked"))
 
@@ -160,11 +161,14 @@ def test_runs_with_buffers_resume(init: str) -> None:
     assert testing.resume(config, hosted=((2, "loop"), (1, "loop"), (1, "loop"))) == 3
 
 
-@pytest.mark.slow
-def test_engines_resume_from_each_others_buffers() -> None:
-    config = _config("Counted", nodes=3, local_eval=False)
-    for hosted in (((1, "loop"), (1, "stacked"), (1, "loop")), ((1, "stacked"), (1, "loop"), (1, "loop"))):
-        assert testing.resume(config, hosted=hosted) == 3
+@pytest.mark.parametrize("engines", [("loop", "stacked"), ("stacked", "loop")])
+def test_engines_resume_from_each_others_buffers(engines: tuple[str, str]) -> None:
+    first, second = (_nodes(_config("Counted", nodes=3, engine=engine)) for engine in engines)
+    first.descend()
+    second.load_state_dict(first.state_dict(), copy_states(first))
+    first.descend()
+    second.descend()
+    torch.testing.assert_close([second.X, second.engine.buffers()], [first.X, first.engine.buffers()])
 
 
 @pytest.mark.parametrize(("model", "init", "told"), [("Frozen", "same", 0), ("Frozen", "independent", 1)])

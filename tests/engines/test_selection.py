@@ -55,9 +55,10 @@ def test_an_obstacle_to_several_engines_is_named_once():
         ("closed", nn.ReLU, "cpu", "Sequential is not a linear model of the inputs"),
         ("closed", nn.ReLU, "gpu", "it runs only on CPUs"),
         ("stacked", nn.ReLU, "cpu", None),
-        ("stacked", nn.GELU, "cpu", "gelu is not supported for stacked nodes"),
-        ("stacked", nn.GELU, "gpu", None),
-        ("stacked", lambda: nn.BatchNorm1d(4), "unused gpu", "Sequential has buffers"),
+        ("stacked", lambda: nn.BatchNorm1d(4), "cpu", None),
+        ("stacked", nn.AlphaDropout, "cpu", "alpha_dropout is not supported for stacked nodes"),
+        ("stacked", nn.AlphaDropout, "gpu", None),
+        ("stacked", lambda: nn.Linear(4, 4).requires_grad_(False), "unused gpu", "Sequential has frozen parameters"),
     ],
 )
 def test_requested_engine_is_checked_before_the_run(engine, layer, machine, reason, monkeypatch):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import itertools
 import math
 from dataclasses import replace
@@ -28,17 +27,12 @@ IMAGE = (1, 28, 28)
 RATE = 0.0
 
 
-@pytest.fixture(autouse=True)
-def _stacking_is_faster(monkeypatch):
-    monkeypatch.setattr("gossipsim.engines.trials._time_step", lambda engine, *_: 1 + (engine.name == "loop"))
-
-
 def linear():
     return nn.Sequential(nn.Linear(5, 3))
 
 
-def stackable(*layers):
-    return mlp(*layers, Apply(torch.cos))
+def uncompiled():
+    return mlp(Apply(torch.cos))
 
 
 def convolutional(*layers):
@@ -131,7 +125,7 @@ SHARED = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("model", "engine"), [(linear, "closed"), (mlp, "fast"), (stackable, "stacked")])
+@pytest.mark.parametrize(("model", "engine"), [(linear, "closed"), (mlp, "fast"), (uncompiled, "loop")])
 @pytest.mark.parametrize("case", SHARED)
 def test_shared_optimizers_keep_their_engine(model, engine, case):
     assert compare_with_loop(model=model, **SHARED[case])[1].startswith(engine)
@@ -234,15 +228,15 @@ def change_view(x):
     [
         (Counting, "loop", "assigns to calls"),
         (partial(Apply, ClippedGradient.apply), "loop", "autograd function ClippedGradient"),
-        (partial(ClippedWeights, 8, 8), "loop", "in-place clamp_"),
-        (partial(Apply, change_view), "loop", "in-place clamp_"),
-        (partial(Apply, change_alias), "stacked", "not compiled"),
-        (partial(Apply, lambda x: x / np.sqrt(2)), "stacked", "not compiled"),
+        (partial(ClippedWeights, 8, 8), "loop", "has no kernel"),
+        (partial(Apply, change_view), "loop", ""),
+        (partial(Apply, change_alias), "loop", ""),
+        (partial(Apply, lambda x: x / np.sqrt(2)), "loop", ""),
         (partial(nn.ELU, inplace=True), "fast", "compiled layers"),
-        (lambda: nn.Sequential(nn.ELU(inplace=True), nn.ReLU(), Apply(torch.cos)), "stacked", "cos has no kernel"),
-        (ByBatchSize, "stacked", "depend on the batch"),
+        (lambda: nn.Sequential(nn.ELU(inplace=True), nn.ReLU(), Apply(torch.cos)), "loop", "cos has no kernel"),
+        (ByBatchSize, "loop", "depend on the batch"),
         (lambda: nn.Dropout().eval(), "fast", "compiled layers"),
-        (lambda: nn.Sequential(nn.Dropout().eval(), Apply(torch.cos)), "stacked", "cos has no kernel"),
+        (lambda: nn.Sequential(nn.Dropout().eval(), Apply(torch.cos)), "loop", "cos has no kernel"),
     ],
 )
 def test_layers_select_the_engine(layer, engine, reason):
@@ -338,16 +332,6 @@ def add_noise(x):
     return x + torch.randn(x.shape)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("samples", "step"), [(20, 3), (28, 4)])
-@pytest.mark.parametrize("function", [functional.dropout, add_noise, torch.erf, lambda x: x.add(x, alpha=2)])
-def test_stacked_nodes_switch_to_the_loop_between_two_blocks(function, samples, step):
-    first, last = compare_with_loop(model=lambda: mlp(Late(function, samples)))
-    assert first.startswith("stacked")
-    assert last.startswith("loop")
-    assert last.endswith(f"(from step {step})")
-
-
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("layer", "engine"),
@@ -381,7 +365,7 @@ def test_a_changed_global_variable_switches_to_the_loop(settings, monkeypatch):
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("model", [linear, mlp, stackable])
+@pytest.mark.parametrize("model", [linear, mlp])
 def test_a_global_hook_switches_to_the_loop(model, request):
     def register_hook(nodes):
         if nodes.step == 2 and nodes.recipe.engine == "auto":
@@ -427,12 +411,10 @@ class RareDrop:
         return inputs[start:], targets[start:]
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize(("model", "engine"), [(mlp, "fast"), (stackable, "stacked")])
-def test_an_augmentation_can_drop_samples(model, engine, monkeypatch):
+def test_an_augmentation_can_drop_samples(monkeypatch):
     monkeypatch.setattr("gossipsim.engines.plans.MIN_BATCH_PRODUCTS", 0)
-    first, last = compare_with_loop(model=model, augment=RareDrop(), loss=nn.MSELoss, seed=1)
-    assert first.startswith(engine)
+    first, last = compare_with_loop(augment=RareDrop(), loss=nn.MSELoss, seed=1)
+    assert first.startswith("fast")
     assert last.startswith("loop: the augmentation")
 
 
@@ -441,16 +423,6 @@ def test_a_requested_engine_fails_instead_of_switching():
     nodes = build_nodes("fast", pooled, shape=(1, 8, 8), augment=RareCrop())
     with pytest.raises(ValueError, match='"fast" does not support this run: the augmentation changes the shape'):
         list(map(Nodes.descend, [nodes] * 6))
-
-
-def test_stacked_nodes_do_not_load_unequal_step_counts():
-    auto, loop = (build_nodes(engine, stackable, lambda model: Adam(model.parameters())) for engine in ("auto", "loop"))
-    with loop.only(np.arange(4) > 0):
-        loop.descend()
-    auto.load_state_dict(loop.state_dict(), copy.deepcopy(loop.node_states()))
-    auto.descend()
-    loop.descend()
-    assert torch.equal(auto.X, loop.X)
 
 
 def late_noise():

@@ -96,11 +96,9 @@ def test_nonzero_direction_updates_unused_parameters() -> None:
 
 @pytest.mark.slow
 def test_models_that_draw_random_numbers_are_not_stacked() -> None:
-    assert "draws random numbers" in _nodes(_config("Experts", MOMENTUM)).engine_choice
     nodes = _nodes(_config("Experts", MOMENTUM, engine="stacked"))
     with pytest.raises(Unstackable, match="the model or its loss draws random numbers"):
         nodes.descend()
-    assert "some parameters have no gradient" in _nodes(_config("InTurn", MOMENTUM)).engine_choice
 
 
 @pytest.mark.sampled(0, slow=1)

@@ -4,6 +4,7 @@ import random
 from functools import partial
 from typing import ClassVar
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -14,6 +15,8 @@ from gossipsim.cli.bench.jobs import make_images_spec
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.reading import BatchReader
 from gossipsim.engines.stacked.engine import StackedEngine
+from tests.engines.small import build_nodes, copy_states, mlp
+from tests.engines.test_support import Late, RareDrop
 from tests.gpu import pretended
 from tests.gpu.runs import BATCH_NORM, GPT, IMAGES, TEXT, start
 from tests.helpers import spec
@@ -113,12 +116,48 @@ def test_stacked_nodes_continue_a_checkpoint_of_either_engine(writer):
     settings = {"dtype": "float64", "optimizer": spec("torch.optim.AdamW", eps=1e-3)}
     first, resumed = (start(IMAGES, BATCH_NORM, engine=engine, **settings)[0] for engine in (writer, "auto"))
     first.descend()
-    states = torch.utils._pytree.tree_map_only(torch.Tensor, torch.clone, first.node_states())
+    states = copy_states(first)
     resumed.load_state_dict(first.state_dict(), states)
     for nodes in (first, resumed):
         nodes.descend()
     assert resumed.engine.name == "stacked"
     torch.testing.assert_close([resumed.X, resumed.engine.buffers()], [first.X, first.engine.buffers()])
+
+
+def build_pair(monkeypatch, **options):
+    """Nodes of "auto" and of the loop. The former are stacked in two blocks."""
+    monkeypatch.setattr("gossipsim.engines.plans.MIN_STACKED_NODES", 2)
+    return [build_nodes(engine, device="cuda", **options) for engine in ("auto", "loop")]
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"model": lambda: mlp(Late(torch.rand_like, 20))}, "(from step 3)"),
+        ({"model": lambda: mlp(Late(torch.rand_like, 28))}, "(from step 4)"),
+        ({"augment": RareDrop(), "seed": 1}, "the augmentation changes the shape"),
+    ],
+)
+def test_stacked_nodes_switch_to_the_loop_between_two_blocks(options, reason, monkeypatch):
+    auto, loop = build_pair(monkeypatch, **options)
+    assert auto.engine.name == "stacked"
+    for nodes in (auto, loop) * 3:
+        nodes.descend()
+        nodes.apply(nodes.grad())
+    assert auto.engine.name == "loop"
+    assert reason in auto.engine_choice
+    torch.testing.assert_close([auto.X, auto.gradient_evals], [loop.X, loop.gradient_evals])
+
+
+def test_stacked_nodes_do_not_load_unequal_step_counts(monkeypatch):
+    auto, loop = build_pair(monkeypatch, optimizer=lambda model: torch.optim.Adam(model.parameters()))
+    assert auto.engine.name == "stacked"
+    with loop.only(np.arange(4) > 0):
+        loop.descend()
+    auto.load_state_dict(loop.state_dict(), copy_states(loop))
+    auto.descend()
+    loop.descend()
+    assert torch.equal(auto.X, loop.X)
 
 
 class GpuKernels(pretended.Kernels):

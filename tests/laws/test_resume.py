@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import itertools
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 from gossipsim import testing
+from gossipsim.experiments.builder.build import Parts
+from gossipsim.nodes import Nodes
+from gossipsim.spec.config import plan
+from gossipsim.world import World
 from tests import helpers
+from tests.engines.small import copy_states
 from tests.subjects import CLOSURES, LEARNERS, OPTIMIZERS, SOME, STRATEGIES, TREES, experiment
 
 CNN, QUADRATIC = "CNN with dropout, SGD momentum", "noisy quadratic, SGD with schedule and clipping"
@@ -22,7 +30,7 @@ STACKABLE = [
     "Muon, exact",
     "unconstrained Scion",
 ]
-"""Learners whose nodes can be stacked to the bits of the loop."""
+"""Learners whose nodes can be stacked."""
 
 LOOP, STACKED = (1, "loop"), (1, "stacked")
 
@@ -63,12 +71,31 @@ def test_optimizers_resume_with_strategies(learner: str, strategy: str) -> None:
     assert testing.resume(experiment(learner, strategy, "star", nodes=3)) in (2, 3)
 
 
-@pytest.mark.sampled(0, slow=6)
+@pytest.mark.sampled(0, slow=3)
 @pytest.mark.slow
-@pytest.mark.parametrize("hosted", [(LOOP, STACKED, LOOP), (STACKED, LOOP, STACKED)], ids=["loop", "stacked"])
 @pytest.mark.parametrize("learner", STACKABLE)
-def test_engine_resumes_a_checkpoint_of_another_engine(learner: str, hosted: Any) -> None:
-    assert testing.resume(experiment(learner, "GT-atc", nodes=5, local_eval=False), hosted=hosted) == 3
+def test_stacked_nodes_resume(learner: str) -> None:
+    config = experiment(learner, "GT-atc", nodes=5, local_eval=False)
+    assert testing.resume(config, hosted=[STACKED] * 3) == 3
+    _assert_engines_share_optimizer_states(config)
+
+
+def _assert_engines_share_optimizer_states(config: dict[str, Any]) -> None:
+    """With the state of the other engine and its gradients, the loop and stacked nodes take the same steps."""
+    parts = Parts(plan(config).runs[0])
+    world = World(parts.count)
+    train, _ = parts.tensors(world.device, parts.dtype)
+    for engines in itertools.permutations(("loop", "stacked")):
+        recipes = (replace(parts.recipe(), engine=engine) for engine in engines)
+        first, second = (Nodes(world, parts.task, recipe, parts.shards, train) for recipe in recipes)
+        for step in range(6):
+            if step == 3:
+                second.load_state_dict(first.state_dict(), copy_states(first))
+            G = first.grad()
+            for nodes in (first, second) if step >= 3 else (first,):
+                nodes.apply(G.clone())
+                nodes.step_schedulers()
+        assert torch.equal(first.X, second.X)
 
 
 @pytest.mark.sampled(0, slow=1)
@@ -104,8 +131,9 @@ def _mlp(optimizer: Any, **changes: Any) -> dict[str, Any]:
 @pytest.mark.parametrize("kind", _TORCH)
 def test_torch_optimizers_resume_on_both_engines(kind: str) -> None:
     optimizer = {"class": f"torch.optim.{kind}", "params": {"lr": 0.01} | _TORCH[kind]}
-    for hosted in ((LOOP, STACKED, LOOP), (STACKED, LOOP, LOOP)):
-        assert testing.resume(_mlp(optimizer), hosted=hosted) == 3
+    for engine in (LOOP, STACKED):
+        assert testing.resume(_mlp(optimizer), hosted=[engine] * 3) == 3
+    _assert_engines_share_optimizer_states(_mlp(optimizer))
 
 
 @pytest.mark.slow
@@ -138,8 +166,9 @@ _MADE_OF_OTHERS = [
 def test_schedules_resume(schedule: dict[str, Any]) -> None:
     sgd = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
     scheduled = sgd | {"schedule": schedule | {"every": "step"}}
-    for hosted in ((LOOP, STACKED, LOOP), (STACKED, LOOP, LOOP)):
-        assert testing.resume(_mlp(scheduled), hosted=hosted) == 3
+    for engine in (LOOP, STACKED):
+        assert testing.resume(_mlp(scheduled), hosted=[engine] * 3) == 3
+    _assert_engines_share_optimizer_states(_mlp(scheduled))
 
 
 @pytest.mark.slow
@@ -196,7 +225,7 @@ class TestClassesOfOthers:
     @pytest.mark.parametrize("engine", [LOOP, STACKED], ids=["loop", "stacked"])
     def test_strategy_with_a_pending_batch_resumes(self, engine: Any, theirs: None) -> None:
         config = _mlp({"class": "torch.optim.SGD", "params": {"lr": 0.1}}, strategy="theirs.LooksAhead")
-        assert testing.resume(config, hosted=(LOOP, engine, engine)) == 3
+        assert testing.resume(config, hosted=[engine] * 3) == 3
 
     @pytest.mark.slow
     def test_unsaved_strategy_state_breaks_the_resume_law(self, theirs: None) -> None:

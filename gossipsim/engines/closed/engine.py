@@ -49,7 +49,7 @@ class ClosedFormEngine(StackedEngine):
     def __init__(self, context: EngineContext, problem: LinearProblem) -> None:
         count, row_bytes = len(context.ids), context.X[:1].nbytes
         max_nodes = max(1, BLOCK_BYTES // max(row_bytes, 1))
-        super().__init__(context, bitwise=True, block_ranges=split_into_blocks(np.zeros(count), max_nodes))
+        super().__init__(context, split_into_blocks(np.zeros(count), max_nodes))
         self._problem, self._loss_buffer = problem, context.X.new_zeros(count)
         self._rows = [context.X[block.slice] for block in self.blocks]
         self._scratch = context.X.new_empty(context.X.shape[1])

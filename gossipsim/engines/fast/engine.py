@@ -55,7 +55,7 @@ class CompiledEngine(StackedEngine):
     def __init__(self, context: EngineContext, network: CompiledModel) -> None:
         node_bytes = context.X[:1].nbytes + int(context.batches.sizes.max()) * context.train.inputs[:1].nbytes
         block_ranges = split_into_blocks(context.batches.sizes, BLOCK_BYTES // node_bytes)
-        super().__init__(context, bitwise=True, block_ranges=block_ranges)
+        super().__init__(context, block_ranges)
         self._network, self._gradient = network, torch.empty_like(context.X[0])
         self._shard_parts: list[ShardPart] | None = None
         self._steps = list(map(self._compile_step, self.blocks))
@@ -88,6 +88,9 @@ class CompiledEngine(StackedEngine):
                     note_progress()
                     table[k, column] = self._compute_checksum(preview.load_batch(index, k))
         return torch.from_numpy(table)
+
+    def _has_unequal_batches(self) -> bool:
+        return False  # `_split_block` runs the machine code on each of them
 
     def _compute_checksum(self, batch: Batch) -> int:
         return zlib.crc32(describe_batch(batch).encode()) if self._network.accepts_batch(*batch) else UNFIT_BATCH

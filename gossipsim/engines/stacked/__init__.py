@@ -1,20 +1,13 @@
 """The engine "stacked": one forward and backward pass for many nodes.
 
-On a CPU, `auto` can stack:
+It equals the loop up to rounding. `auto` selects it on a GPU; on a CPU it must be requested.
 
-- linear layers, products with a vector, activations, reshapes, max-pooling, and norms without weights;
-- cross-entropy, logistic and squared losses, and sums and means over all entries;
-- elementwise optimizers, and built-in ones that declare it;
-- in-place operations on intermediate results, but not on parameters, batches, and results with another view.
+It stacks the operations that `torch.vmap` supports, including convolutions, all norms, attention and custom losses, and
+also dropout, bfloat16 and Muon. With DataLoaders, each node draws the same samples as in the loop. On a GPU, it also
+draws the same random transforms; on a CPU these need the loop.
 
-It uses the loop for convolutions, norms with weights, dropout, random draws and unused parameters. A requested
-`stacked` includes convolutions and norms with weights.
-
-On a GPU, `auto` also stacks convolutions, all norms, attention, dropout, custom losses, bfloat16 and Muon. With
-DataLoaders and random transforms, each node draws the same samples and transforms as in the loop.
-
-`RandomCrop`, `RandomFlip`, `RandomShift` and `Cutout` run on the GPU for all nodes at once. Other augmentations run
-node by node. The loop remains for:
+`RandomCrop`, `RandomFlip`, `RandomShift` and `Cutout` run for all nodes at once. Other augmentations run node by node.
+`auto` keeps the loop for:
 
 - blocks of fewer than four nodes, and loaders whose batches differ in size between the nodes in most steps
   (`drop_last=True` avoids that);

@@ -2,9 +2,10 @@
 
 The nodes of a block share a model and an optimizer. The model's parameters are
 :class:`~gossipsim.engines.stacked.tensor.Stacked` views of the block's rows, (rows, *shape). A block is as large as the
-cache allows. On CPUs the nodes also share its buffers, so models whose buffers can differ between nodes are not
-stacked. On GPUs, floating-point buffers are stacked too, and a step waits for the GPU only if its losses are recorded.
-There the parameters are contiguous copies of the rows, so that one kernel updates all of them.
+cache or the GPU's memory allows. Floating-point buffers are stacked too, and the nodes of a block share all others.
+
+On a GPU, a step waits for the device only if its losses are recorded. There the parameters are contiguous copies of the
+rows, so that one kernel updates all of them.
 
 A block that meets something unsupported undoes its forward pass and keeps its batches, so the loop can take over.
 """
@@ -28,12 +29,12 @@ from gossipsim.data.sources import LoaderBatches
 from gossipsim.engines.base import Engine, EngineContext, PassState, fill_learning_rates
 from gossipsim.engines.decay import add_decay, list_sgd_groups
 from gossipsim.engines.finiteness import Cause, find_non_finite, is_finite, mask_non_finite, needs_finite_gradients
-from gossipsim.engines.layout import ALIGNMENT, aligned, allocate_padded, list_trainable_parameters, restore_buffers
+from gossipsim.engines.layout import aligned, allocate_padded, list_trainable_parameters, restore_buffers
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import Node
 from gossipsim.engines.optimizer_state import optimizer_to_tree, restore_optimizer, restore_scheduler, scheduler_to_tree
 from gossipsim.engines.queries import Query
-from gossipsim.engines.stacked.tensor import NodeStreamContext, Stacked, stack_exactly, unwrap_stacked
+from gossipsim.engines.stacked.tensor import NodeStreamContext, Stacked, draw_per_node, unwrap_stacked
 from gossipsim.engines.support import UNEQUAL_BATCHES, Unstackable
 from gossipsim.optim.stacking import stack_parameters
 from gossipsim.spec.introspection.structure import describe_structure, describe_value
@@ -67,8 +68,6 @@ class StackedEngine(Engine):
     """Computes the gradients block by block.
 
     Args:
-        bitwise: Require results that are bitwise identical to those of a node by itself.
-        exact_losses: The losses are bitwise identical too.
         block_ranges: The blocks as ranges of hosted nodes. Default: :func:`plan_blocks`.
 
     Raises:
@@ -78,18 +77,13 @@ class StackedEngine(Engine):
     name = "stacked"
     shares_models = True
 
-    def __init__(
-        self,
-        context: EngineContext,
-        *,
-        bitwise: bool,
-        exact_losses: bool = False,
-        block_ranges: Iterable[range] | None = None,
-    ) -> None:
-        self._context, self._bitwise, self.exact_losses = context, bitwise, exact_losses
+    def __init__(self, context: EngineContext, block_ranges: Iterable[range] | None = None) -> None:
+        self._context = context
+        if block_ranges is None:
+            block_ranges = plan_blocks(context)
         self.gradient_evals = 0
         self.blocks: list[Block] = []
-        for rows in plan_blocks(context, self._evaluation_model.model) if block_ranges is None else block_ranges:
+        for rows in block_ranges:
             model = context.recipe.initial_model(context.keys[0]).to(context.X.device)
             self.blocks.append(Block(context, rows, model))
         self._has_no_buffers = not any(any(block.buffer_slots) for block in self.blocks[:1])
@@ -98,10 +92,6 @@ class StackedEngine(Engine):
         self.schedulers = [block.scheduler for block in self.blocks if block.scheduler is not None]
         self._needs_finite = any(map(needs_finite_gradients, self.optimizers))
         self._losses = np.zeros((len(context.ids), 3))
-
-    @cached_property
-    def _evaluation_model(self) -> _ModelWithParameters:
-        return _ModelWithParameters(self._context.recipe.initial_model(0).to(self._context.X.device).eval())
 
     @cached_property
     def _unused_stream(self) -> torch.Generator:
@@ -134,8 +124,8 @@ class StackedEngine(Engine):
             self._write_gradients(block, points, G[block.slice], keep_losses)
 
     def _has_unequal_batches(self) -> bool:
-        """Whether DataLoaders on a GPU give the nodes of a block different batch sizes, as at the end of a pass."""
-        if not (self._context.X.is_cuda and self._context.recipe.has_loaders):
+        """Whether DataLoaders give the nodes of a block different batch sizes, as at the end of a pass."""
+        if not self._context.recipe.has_loaders:
             return False
         for block in self.blocks:
             self._draw_if_needed(block)
@@ -233,44 +223,6 @@ class StackedEngine(Engine):
             rates |= fill_learning_rates(block.optimizer, block.parameters, views)
         return rates
 
-    @torch.no_grad()
-    def compute_objectives(
-        self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int, G: torch.Tensor | None = None
-    ) -> torch.Tensor | None:
-        if not (self.exact_losses and self._has_no_buffers) or row.is_cuda or G is not None:
-            return None
-        try:
-            with self._forbid_random_draws():
-                return self._evaluate_blocks(row, shards, max_samples)
-        except Exception:  # evaluation mode can use other operations; if it is a bug, single nodes will raise it
-            return None
-
-    def _evaluate_blocks(
-        self, row: torch.Tensor, shards: Sequence[torch.Tensor], max_samples: int
-    ) -> torch.Tensor | None:
-        model = self._evaluation_model.model
-        context = self._context
-        lengths = np.array([len(shard) for shard in shards])
-        sample_bytes = sum(values.nbytes for values in context.train.take(slice(1)))
-        totals = torch.zeros(len(shards), dtype=torch.float64)
-        views = context.layout.views(row.clone())
-        self._evaluation_model.set_parameters(views)
-        penalty = 0.0 if context.regularizer is None else context.regularizer(model).item()
-        node_bytes = sample_bytes * min(max_samples, int(lengths.max(initial=1)))
-        for rows in split_into_blocks(lengths, BLOCK_BYTES // node_bytes):
-            length = int(lengths[rows.start])
-            self._evaluation_model.set_parameters([Stacked(view.expand(len(rows), *view.shape)) for view in views])
-            for start in range(0, length, max_samples):
-                index = torch.stack([shards[k][start : start + max_samples] for k in rows])
-                share = index.shape[1] / length
-                with stack_exactly(self._bitwise) as exactness:
-                    inputs, targets = (Stacked(values) for values in self._gather_samples(index))
-                    loss = context.task.loss_fn(model(inputs), targets) * share
-                if not exactness.losses:
-                    return None
-                totals[rows.start : rows.stop] += unwrap_stacked(loss).to("cpu", torch.float64)
-        return totals + penalty
-
     def buffers(self) -> list[dict[str, torch.Tensor]]:
         return [buffers for block in self.blocks for buffers in self._list_node_buffers(block)]
 
@@ -288,10 +240,7 @@ class StackedEngine(Engine):
             self._losses[k, :2] = tree["loss"] or 0.0, tree["loss"] is not None
 
     def can_load(self, trees: Sequence[Tree]) -> bool:
-        on_gpu = self._context.X.is_cuda
-        return all(
-            len({_describe_shared_state(tree, on_gpu) for tree in trees[block.slice]}) == 1 for block in self.blocks
-        )
+        return all(len(set(map(_describe_shared_state, trees[block.slice]))) == 1 for block in self.blocks)
 
     def _draw_if_needed(self, block: Block) -> None:
         """Gives a block its next batch: stacked, or node by node if their sizes differ or the augmentation needs it."""
@@ -313,16 +262,20 @@ class StackedEngine(Engine):
         """Evaluates the loss of the first block on its current batches, without a backward pass.
 
         Raises:
-            Unstackable: The model or its loss uses an operation that cannot be stacked.
+            Unstackable: The model or its loss uses an operation that cannot be stacked, or a shared buffer depends
+                on the data.
         """
         block = self.blocks[0]
         with self._attempt_pass(block) as use_node_stream:
             self._forward(block, block.parameters, self._get_batch(block), use_node_stream)
+        self._list_node_buffers(block)
 
     def _initialize_rows(self) -> None:
         context = self._context
-        for block in self.blocks if context.X.is_cuda and not self._has_no_buffers else ():
-            block.set_buffers([dict(context.recipe.initial_model(context.keys[k]).named_buffers()) for k in block.rows])
+        if any(buffer.is_floating_point() for buffer in self.blocks[0].shell.model.buffers()):
+            for block in self.blocks:
+                models = (context.recipe.initial_model(context.keys[k]) for k in block.rows)
+                block.set_buffers([dict(model.named_buffers()) for model in models])
         if context.recipe.init == "same":
             context.X[:] = self.blocks[0].start
             return
@@ -335,7 +288,7 @@ class StackedEngine(Engine):
             context.layout.flatten(parameters, context.X[k])
 
     @contextmanager
-    def _attempt_pass(self, block: Block) -> Iterator[NodeStreamContext | None]:
+    def _attempt_pass(self, block: Block) -> Iterator[NodeStreamContext]:
         """A context that restores a block's buffers and random streams after an error. Yields how its nodes draw.
 
         Raises:
@@ -352,7 +305,7 @@ class StackedEngine(Engine):
         is_requested = self._context.recipe.engine == "stacked"  # then an error ends the run
         reset_buffers = _save_buffers(() if is_requested else block.buffer_slots)
         try:
-            yield use_node_stream if self._context.X.is_cuda else None
+            yield use_node_stream
         except Exception as error:
             if is_requested and not self._context.guard.excuses(error, self._context.X[block.slice]):
                 raise
@@ -366,12 +319,12 @@ class StackedEngine(Engine):
         """The buffers and frozen parameters of each of a block's nodes.
 
         Raises:
-            Unstackable: They depend on the nodes' data, and only floating-point ones on GPUs may.
+            Unstackable: They depend on the nodes' data, and only floating-point ones may.
         """
         buffers = self._context.layout.buffers_of(block.shell.model)
         stacked = {name: value.nodes for name, value in buffers.items() if isinstance(value, Stacked)}
         for name, values in stacked.items():
-            if not (values.is_cuda and values.is_floating_point()):
+            if not values.is_floating_point():
                 raise Unstackable(f"the buffer {name} depends on data, so it differs between nodes")
         return [buffers | {name: values[k] for name, values in stacked.items()} for k in range(len(block.rows))]
 
@@ -392,19 +345,12 @@ class StackedEngine(Engine):
         context = self._context
         self._draw_if_needed(block)
         if block.batch is None:
-            if context.augment.custom and not self.is_layout_invariant:
-                self._require_stackable(block, block.node_batches)
+            may_differ = context.augment.custom and not self.is_layout_invariant
+            if may_differ and len(set(map(describe_batch, block.node_batches))) > 1:
+                raise Unstackable(UNEQUAL_BATCHES, block.rows.start)
             inputs, targets = (aligned(torch.stack(values)) for values in zip(*block.node_batches, strict=True))
             block.batch, block.node_batches = (inputs, targets), []
         return block.batch
-
-    def _require_stackable(self, block: Block, batches: Sequence[Batch]) -> None:
-        """Raises if the batches differ in their shapes, or if a product with an aligned copy could have other bits."""
-        if len(set(map(describe_batch, batches))) > 1:
-            raise Unstackable(UNEQUAL_BATCHES, block.rows.start)
-        read_in_place = (inputs for inputs, _ in batches if inputs.dim() <= 2 or inputs.is_contiguous())
-        if self._bitwise and any(inputs.data_ptr() % ALIGNMENT for inputs in read_in_place):
-            raise Unstackable("the augmentation returns an unaligned slice of its input", block.rows.start)
 
     def _gather_samples(self, index: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Inputs and targets, (n, batch, ...) each, for indices (n, batch), aligned for every node."""
@@ -427,11 +373,8 @@ class StackedEngine(Engine):
             leaves = [nn.Parameter(view) for view in context.layout.stacked_views(points[block.slice])]
         inputs, targets = self._get_batch(block)
         with self._attempt_pass(block) as use_node_stream:
-            output, loss, has_exact_losses = self._forward(block, leaves, (inputs, targets), use_node_stream)
-            recorded_losses = losses = unwrap_stacked(loss)
+            losses = self._forward(block, leaves, (inputs, targets), use_node_stream)
             gradients: Gradients = torch.autograd.grad(losses, leaves, torch.ones_like(losses), allow_unused=True)
-            if keep_losses and not (losses.is_cuda or (self.exact_losses and has_exact_losses)):
-                recorded_losses = self._compute_node_losses(block, leaves, unwrap_stacked(output), targets)
         block.unused = [index for index, gradient in enumerate(gradients) if gradient is None]
         self._count_gradients(block.rows, inputs)
         is_non_finite = (keep_losses or not losses.is_cuda) and not is_finite([losses.detach()])
@@ -440,39 +383,21 @@ class StackedEngine(Engine):
         if is_non_finite:
             self._mark_non_finite(block, [losses.detach()], Cause.LOSS)
         if keep_losses:
-            self._keep_losses(block.slice, recorded_losses.detach().to("cpu", torch.float64))
+            self._keep_losses(block.slice, losses.detach().to("cpu", torch.float64))
         return gradients
 
     def _forward(
-        self, block: Block, leaves: Sequence[torch.Tensor], batch: Batch, use_node_stream: NodeStreamContext | None
-    ) -> tuple[torch.Tensor, torch.Tensor, bool]:
-        """The stacked output and loss of a block, and whether the loss has the bits of a node by itself."""
+        self, block: Block, leaves: Sequence[torch.Tensor], batch: Batch, use_node_stream: NodeStreamContext
+    ) -> torch.Tensor:
+        """The loss of each of a block's nodes."""
         context, (inputs, targets) = self._context, batch
-        casting = context.recipe.casting(context.X.device)
-        with self._forbid_random_draws(), casting, stack_exactly(self._bitwise, use_node_stream) as exactness:
+        with self._forbid_random_draws(), context.recipe.casting(context.X.device), draw_per_node(use_node_stream):
             block.shell.set_parameters([Stacked(p) for p in leaves])
-            output = block.shell.model(Stacked(inputs))
-            loss = context.loss_fn(output, Stacked(targets))
+            loss = context.loss_fn(block.shell.model(Stacked(inputs)), Stacked(targets))
             if context.regularizer is not None:
                 loss = loss + context.regularizer(block.shell.model)
-        if not (self._has_no_buffers or context.X.is_cuda):
-            self._list_node_buffers(block)
-        return output, loss, exactness.losses
-
-    @torch.no_grad()
-    def _compute_node_losses(
-        self, block: Block, leaves: Sequence[torch.Tensor], outputs: torch.Tensor, targets: torch.Tensor
-    ) -> torch.Tensor:
-        """Each node's loss from its outputs, summed in the same order as for a single node."""
-        loss_fn, regularizer = self._context.loss_fn, self._context.regularizer
-        losses = []
-        for k in range(len(outputs)):
-            loss = loss_fn(outputs[k].clone(), targets[k].clone())
-            if regularizer is not None:
-                block.shell.set_parameters([p[k] for p in leaves])
-                loss = loss + regularizer(block.shell.model)
-            losses.append(loss)
-        return torch.stack(losses)
+        losses: torch.Tensor = unwrap_stacked(loss)
+        return losses
 
     def _write_gradients(
         self, block: Block, points: torch.Tensor | None, rows: torch.Tensor, keep_losses: bool
@@ -602,7 +527,7 @@ class Block:
         for name, value in by_node[0].items():
             path, _, attribute = name.rpartition(".")
             module = self.shell.model.get_submodule(path)
-            if self.start.is_cuda and value.is_floating_point():
+            if value.is_floating_point():
                 values = torch.stack([buffers[name] for buffers in by_node])
                 get_buffer_slots(module)[attribute] = Stacked(values.to(self.start.device))
             else:
@@ -691,9 +616,9 @@ def _save_buffers(buffer_slots: Iterable[dict[str, Any]]) -> Callable[[], None]:
     return restore
 
 
-def _describe_shared_state(tree: Tree, on_gpu: bool) -> Hashable:
+def _describe_shared_state(tree: Tree) -> Hashable:
     """The part of a node's state that a block stores only once."""
-    buffers = [value for value in tree["buffers"].values() if not (on_gpu and value.is_floating_point())]
+    buffers = [value for value in tree["buffers"].values() if not value.is_floating_point()]
     states = tree["optimizer"].get("state", {})
     counters = [[key, *(entries.get(name) for name in SHARED_COUNTERS)] for key, entries in states.items()]
     groups = tree["optimizer"].get("groups")
@@ -720,8 +645,9 @@ def predict_batch_sizes(context: EngineContext, steps: int = 1000) -> NDArray[np
     return np.array([np.resize(batches.list_sizes(k), steps) for k in range(len(context.ids))])
 
 
-def plan_blocks(context: EngineContext, model: nn.Module) -> Iterator[range]:
+def plan_blocks(context: EngineContext) -> Iterator[range]:
     """Divides the hosted nodes into blocks of at most :func:`get_block_bytes`, with equal batch sizes in each."""
+    model = context.recipe.initial_model(0, context.X.device).eval()
     inputs = context.train.take_inputs(slice(int(predict_batch_sizes(context).max(initial=1))))
     node_bytes = context.layout.d * context.X.element_size() + ACTIVATION_COPIES * _measure_layer_bytes(model, inputs)
     return split_into_blocks(context.batches.sizes, get_block_bytes(context.X.device) // max(node_bytes, 1))
