@@ -215,9 +215,39 @@ def record_assignments() -> Iterator[list[str]]:
         _assignments.reset(token)
 
 
+_shared_roles: ContextVar[list[tuple[nn.Module, Roles]] | None] = ContextVar("shared roles", default=None)
+
+
+@contextmanager
+def share_roles() -> Iterator[None]:
+    """A context for building the optimizers of copies of a model. Only the first forward pass is traced."""
+    token = _shared_roles.set([])
+    try:
+        yield
+    finally:
+        _shared_roles.reset(token)
+
+
+def _assign_shared_roles(model: nn.Module) -> Roles:
+    known = _shared_roles.get()
+    for first, roles in known or ():
+        if _describe_parameters(first) == _describe_parameters(model):
+            own = dict(zip(first.parameters(), model.parameters(), strict=True))
+            by_parameter = {own[p]: role for p, role in roles.by_parameter.items()}
+            return replace(roles, by_parameter=by_parameter, matrices=[own[p] for p in roles.matrices])
+    roles = assign_roles(model)
+    if known is not None:
+        known.append((model, roles))
+    return roles
+
+
+def _describe_parameters(model: nn.Module) -> object:
+    return type(model), [(name, p.shape) for name, p in model.named_parameters()]
+
+
 def choose_by_role(model: nn.Module, choose: Callable[[Roles], list[Any]], title: Callable[[Roles], str]) -> list[Any]:
     """Returns `choose(roles)`, an optimizer's settings per parameter, and reports to :func:`record_assignments`."""
-    roles = assign_roles(model)
+    roles = _assign_shared_roles(model)
     if roles.has_compiled_function:
         report_guess(
             WarningText(
