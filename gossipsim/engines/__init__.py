@@ -23,8 +23,9 @@ The plain PyTorch step
     rehearsal        no gradients, for rehearsals
 
 Shortcuts
-    joint_steps      the loop, with one step of the optimizer for all nodes
-    tracing/         the torch functions of many nodes in one call
+    quick_loop       the loop with the next two, which keep its bits
+    joint_steps      one step of the optimizer for all nodes
+    tracing/         recorded operators instead of Python and autograd
     stacked/         many nodes in one forward and backward pass
     closed/          linear models in closed form
     fast/            neural networks in machine code

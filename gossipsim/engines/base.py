@@ -73,6 +73,11 @@ class Engine(ABC):
     optimizers: list[torch.optim.Optimizer]
     schedulers: list[Any]
 
+    @property
+    def shortcut_note(self) -> str | None:
+        """Whether the loop traces its passes, or why not. None for an engine that never does."""
+        return None
+
     @abstractmethod
     def __iter__(self) -> Iterator[Node]:
         """The individual nodes."""

@@ -27,25 +27,27 @@ class ClippedSum(NamedTuple):
     """The sum (d,) of the clipped gradients of some samples, and the sum of their finite losses."""
 
     gradient: Tensor
-    loss: float
+    loss: Tensor
 
 
-Shortcut = Callable[[nn.Module, Loss, Tensor, Tensor, float], ClippedSum]
-"""(model, loss, inputs, targets, max_norm) -> the sum. It raises an error for a model that it does not support."""
+Shortcut = Callable[[nn.Module, Loss, float, Tensor, Tensor], ClippedSum]
+"""(model, loss, max_norm, inputs, targets) -> the sum. It raises an error for a model that it does not support."""
 
 
-def clip_by_layers(model: nn.Module, loss_fn: Loss, inputs: Tensor, targets: Tensor, max_norm: float) -> ClippedSum:
-    """The sum by :mod:`~gossipsim.engines.ghost_clipping`."""
+def clip_by_layers(
+    model: nn.Module, loss_fn: Loss, max_norm: float, inputs: Tensor, targets: Tensor, weights: Tensor | float = 1.0
+) -> ClippedSum:
+    """The sum by :mod:`~gossipsim.engines.ghost_clipping`, with these weights of the samples."""
 
     def compute_loss(x: Tensor, y: Tensor) -> Tensor:
         return loss_fn(model(x), y)
 
     terms, losses = differentiate_layers(list_linear_layers(model), compute_loss, inputs, targets)
-    return ClippedSum(sum_clipped_gradients(terms, max_norm), _sum_finite(losses))
+    return ClippedSum(sum_clipped_gradients(terms, max_norm, weights), _sum_finite(losses.flatten() * weights))
 
 
 @torch.no_grad()  # `grad_and_value` has its own mode
-def clip_vectorized(model: nn.Module, loss_fn: Loss, inputs: Tensor, targets: Tensor, max_norm: float) -> ClippedSum:
+def clip_vectorized(model: nn.Module, loss_fn: Loss, max_norm: float, inputs: Tensor, targets: Tensor) -> ClippedSum:
     """The sum from one pass under `vmap`, which stores the gradient of each sample."""
 
     def compute_loss(weights: list[Tensor], x: Tensor, y: Tensor) -> Tensor:
@@ -98,7 +100,7 @@ def _has_sums(shortcut: Shortcut, model: nn.Module, loss_fn: Loss, batch: Iterab
     inputs, targets = batch
     for max_norm in (math.inf, TINY_NORM):
         with seeded(0, None, "clipping"):
-            total = shortcut(model, loss_fn, inputs.clone(), targets.clone(), max_norm).gradient
+            total = shortcut(model, loss_fn, max_norm, inputs.clone(), targets.clone()).gradient
         scale = G.norm(dim=1).nan_to_num(0.0, 0.0).clamp(max=max_norm).sum()  # the gradients may cancel in their sum
         if not (total - clip_rows(G, max_norm)).norm() <= choose_tolerance(G) * scale:
             return False
@@ -109,5 +111,5 @@ def _join(gradients: Iterable[Tensor]) -> Tensor:
     return torch.cat([gradient.flatten() for gradient in gradients])
 
 
-def _sum_finite(losses: Tensor) -> float:
-    return float(losses.nan_to_num(0.0, 0.0, 0.0).sum())
+def _sum_finite(losses: Tensor) -> Tensor:
+    return losses.nan_to_num(0.0, 0.0, 0.0).sum()

@@ -73,15 +73,13 @@ def differentiate_layers(
     return [LayerTerms(layer, A.detach().flatten(1).to(D.dtype), D) for layer, A, D in by_layer], losses.detach()
 
 
-def sum_clipped_gradients(terms: Sequence[LayerTerms], max_norm: float) -> Tensor:
-    """The sum (d,). A sample whose gradient is not finite adds nothing."""
+def sum_clipped_gradients(terms: Sequence[LayerTerms], max_norm: float, weights: Tensor | float = 1.0) -> Tensor:
+    """The sum (d,), with these weights of the samples. A sample whose gradient is not finite adds nothing."""
     squares = [D.square().sum(1) * (A.square().sum(1) + (layer.bias is not None)) for layer, A, D in terms]
     norms = torch.stack(squares).sum(0).sqrt()
-    is_finite = norms.isfinite()
-    if not is_finite.all():
-        terms = [LayerTerms(layer, A[is_finite], D[is_finite]) for layer, A, D in terms]
-        norms = norms[is_finite]
-    factors = (max_norm / norms).clamp(max=1)
+    # Such a sample gets the factor 0, and finite terms. A branch on values would prevent a trace.
+    factors = (max_norm / norms).clamp(max=1).nan_to_num(0.0) * weights
+    terms = [LayerTerms(layer, A.nan_to_num(), D.nan_to_num()) for layer, A, D in terms]
     parts = []
     for layer, A, D in terms:
         parts.append(((D.T * factors) @ A).flatten())

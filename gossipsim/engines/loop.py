@@ -125,6 +125,7 @@ class LoopEngine(Engine):
 
     def _bind_to_row(self, node: Node, row: torch.Tensor) -> None:
         """Makes the parameters views into a row. They stay the same objects, so the optimizer still refers to them."""
+        node.row = row
         node.views = self._get_views(row)
         node.places = [view.data_ptr() for view in node.views]
         for p, view in zip(node.parameters, node.views, strict=True):

@@ -260,6 +260,7 @@ class Node:
     Attributes:
         gradients: Views into the buffer with the gradients that the optimizer reads, once it exists.
         unused: Indices of the parameters without a gradient in the last backward pass; their entries in its row are 0.
+        row: The row (d,) that its parameters are views of: its own, or the point of a gradient.
         views: The parameters in the row.
         places: Their memory addresses.
         frozen: The parameters of the optimizer that are not part of the row.
@@ -273,6 +274,7 @@ class Node:
         self.parameters = list_trainable_parameters(model)
         self.gradients: list[torch.Tensor] | None = None
         self.unused: list[int] = []
+        self.row: Tensor
         self.views: list[Tensor]
         self.places: list[int]
         self.frozen: list[Tensor]

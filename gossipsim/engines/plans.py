@@ -29,9 +29,11 @@ from gossipsim.engines.fast import (
 )
 from gossipsim.engines.features import PRIVACY_REASON, RunProfile
 from gossipsim.engines.functions import FunctionEngine, find_function_refusal, has_own_samples
+from gossipsim.engines.joint_steps import gains_from_joint_steps
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.private_loop import PrivateLoopEngine
+from gossipsim.engines.quick_loop import QuickLoopEngine
 from gossipsim.engines.stacked.engine import StackedEngine, get_block_bytes, plan_blocks, predict_batch_sizes
 from gossipsim.engines.support import NOT_APPLICABLE, Refusal, Relevance
 from gossipsim.engines.task_edits import find_edited_loss
@@ -134,10 +136,24 @@ class Candidate(NamedTuple):
     is_local: bool = False
 
 
+def choose_loop(request: Request) -> Callable[[EngineContext], Engine]:
+    """The loop for "auto", with the shortcuts that keep its bits."""
+    context = request.context
+    if context is None or not context.ids or request.on_gpu:
+        return LoopEngine
+    refusal = support.TRACED.find_refusal(request.profile.features, requested=False)
+    steps_jointly = gains_from_joint_steps(context, request.profile)
+    return partial(QuickLoopEngine, trace_obstacle=refusal.reason if refusal else None, steps_jointly=steps_jointly)
+
+
 def _plan_private_loop(request: Request) -> Plan | Refusal:
     if request.recipe.privacy is None:
         return NOT_APPLICABLE
-    make = partial(PrivateLoopEngine, privacy=request.recipe.privacy)
+    may_trace = request.engine != "loop" and not request.on_gpu
+    if may_trace:
+        profile = RunProfile(replace(request.recipe, privacy=None), request.task)
+        may_trace = support.TRACED.find_refusal(profile.features, requested=False) is None
+    make = partial(PrivateLoopEngine, privacy=request.recipe.privacy, may_trace=may_trace)
     return Plan(make, "loop", PRIVACY_REASON, empty_engine=make)
 
 
@@ -168,8 +184,10 @@ def _plan_plain_loop(request: Request) -> Plan | Refusal:
     if method := find_edited_loss(request.task):  # other engines trust built-in code to have no state
         return Plan(LoopEngine, "loop", f"{method} was edited")
     reason = request.recipe.get_loop_reason(on_gpu=request.on_gpu)
-    if reason is not None or request.has_one_node:
-        return Plan(LoopEngine, "loop", reason or "the run has one node")
+    if reason is not None:
+        return Plan(LoopEngine, "loop", reason)
+    if request.has_one_node:
+        return Plan(choose_loop(request), "loop", "the run has one node")
     return NOT_APPLICABLE
 
 

@@ -15,7 +15,8 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from contextlib import contextmanager, suppress
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -34,6 +35,7 @@ from gossipsim.engines.clipping import (
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import SECRET, read_attributes
 from gossipsim.engines.privacy import Privacy
+from gossipsim.engines.tracing.models import ModelTraces
 from gossipsim.engines.trials import build_trial_batch, choose_trial_loss
 from gossipsim.spec.introspection.structure import list_backward_hooks
 from gossipsim.utils.trees import Tree
@@ -122,10 +124,17 @@ def _takes_mean(options: Mapping[str, Any]) -> bool:
 
 
 class PrivateLoopEngine(LoopEngine):
-    """Clips the gradient of each sample and adds noise to their sum."""
+    """Clips the gradient of each sample and adds noise to their sum.
 
-    def __init__(self, context: EngineContext, privacy: Privacy) -> None:
+    Args:
+        may_trace: Whether ghost clipping may be traced, as far as that is known before a pass.
+    """
+
+    def __init__(self, context: EngineContext, privacy: Privacy, *, may_trace: bool) -> None:
         super().__init__(context)
+        self._traces = None
+        if may_trace and self._nodes:
+            self._traces = ModelTraces(context, self._nodes, self._record_ghost_pass, may_update_buffers=False)
         self._privacy, self._needs_rows, self._last_samples = privacy, True, 0
         self._spent = torch.zeros(len(context.ids), 2, dtype=torch.float64)
         for k, size in enumerate(context.batches.sizes.tolist()):
@@ -162,16 +171,13 @@ class PrivateLoopEngine(LoopEngine):
         self._nodes[k].loss = float(loss)
 
     def _write_gradient(self, k: int, out: Tensor) -> None:
-        node, (rate, count) = self._nodes[k], self._spent[k].tolist()
+        rate, count = self._spent[k].tolist()
         if not any(self._privacy.allows([(r, count + 1)]) for r in (self._max_rate, rate)):  # each rate takes time
             out.zero_()
             self._last_samples = 0
             return
-        state = ModelState(node.model) if self._context.recipe.user_code else None
         self._write_noisy_gradient(k, out)
-        if state is not None and (names := state.list_changes(node.model, with_attributes=self._has_seen_samples[k])):
-            raise ValueError(format_state_error(names))
-        self._has_seen_samples[k] |= self._last_samples > 0  # the first pass may fill caches
+        self._has_seen_samples[k] |= self._last_samples > 0
 
     def _write_noisy_gradient(self, k: int, out: Tensor) -> None:
         context, node, max_norm = self._context, self._nodes[k], self._privacy.max_grad_norm
@@ -181,7 +187,7 @@ class PrivateLoopEngine(LoopEngine):
         total, loss = noise * (self._privacy.noise_multiplier * max_norm), 0.0
         for clipped, losses in self._sum_clipped(k, samples) if len(samples) else ():
             total += clipped
-            loss += losses
+            loss += float(losses)
         out.copy_(total / int(context.batches.sizes[k]))
         self._spent[k, 1] += 1
         self._last_samples = len(samples)
@@ -193,15 +199,26 @@ class PrivateLoopEngine(LoopEngine):
         """The sums for parts of the samples."""
         may_vectorize = self._may_vectorize(k)
         if may_vectorize and self._allows_ghost_clipping[k]:
-            if result := self._try_shortcut(clip_by_layers, k, samples):
+            if self._has_matched(clip_by_layers) and (result := self._clip_by_layers(k, samples)):
                 yield result
                 return
             self._allows_ghost_clipping[k] = False
         for chunk in torch.split(samples, max(1, MAX_CHUNK_ENTRIES // self._context.layout.d)):
-            if may_vectorize and (result := self._try_shortcut(clip_vectorized, k, chunk)):
+            if may_vectorize and (result := self._clip_vectorized(k, chunk)):
                 yield result
             else:
-                yield from self._clip_sequentially(k, chunk)
+                with self._forbid_changes(k):
+                    yield from self._clip_sequentially(k, chunk)
+
+    @contextmanager
+    def _forbid_changes(self, k: int) -> Iterator[None]:
+        """A context for passes through the user's model. Raises ValueError if they change what the node sends."""
+        model = self._nodes[k].model
+        state = ModelState(model) if self._context.recipe.user_code else None
+        yield
+        # The first pass may fill caches.
+        if state is not None and (names := state.list_changes(model, with_attributes=self._has_seen_samples[k])):
+            raise ValueError(format_state_error(names))
 
     def _may_vectorize(self, k: int) -> bool:
         context = self._context
@@ -212,27 +229,56 @@ class PrivateLoopEngine(LoopEngine):
         # The shortcuts bypass these hooks. A comparison misses those that are added later, or that act later.
         return not any(map(list_backward_hooks, self._nodes[k].model.modules()))
 
-    def _try_shortcut(self, shortcut: Shortcut, k: int, samples: Tensor) -> ClippedSum | None:
-        """The result of a shortcut; None if it fails, or has not matched the plain loop."""
-        context = self._context
+    def _has_matched(self, shortcut: Shortcut) -> bool:
+        """Whether a shortcut equals the plain loop for the model of node 0, on the first training samples.
+
+        So all processes get the same answer.
+        """
         if shortcut not in self._matches:
-            self._matches[shortcut] = self._compare_with_loop(shortcut)
-        if not self._matches[shortcut]:
-            return None
-        arguments = self._nodes[k].model, context.loss_fn, *context.load_batch(samples, k), self._privacy.max_grad_norm
-        try:
-            result: ClippedSum = self._call_as_node(k, shortcut, *arguments)
-        except (RuntimeError, ValueError, TypeError):  # the loop over the samples raises those that are bugs
-            return None
+            context = self._context
+            model = context.recipe.initial_model(0, context.X.device)
+            loss_fn = choose_trial_loss(context.recipe, context.task)
+            batch = build_trial_batch(context.recipe, context.task, context.train)
+            with KeepClassWeights():
+                self._matches[shortcut] = matches_plain_loop(shortcut, model, loss_fn, *batch)
+        return self._matches[shortcut]
+
+    def _clip_by_layers(self, k: int, samples: Tensor) -> ClippedSum | None:
+        """The result of ghost clipping, from a trace if possible; None if it fails."""
+        # Samples of weight 0 fill the batch, so that a few traces cover the sizes that Poisson sampling gives.
+        unit = 8 * math.ceil(math.sqrt(self._context.batches.sizes[k]) / 4)
+        places = torch.arange(math.ceil(len(samples) / unit) * unit)
+        inputs, targets = self._context.load_batch(samples[places % len(samples)], k)
+        batch = inputs, targets, (places < len(samples)).to(self._context.X)
+        compare = None
+        if self._traces is not None:
+            self._traces.expect_changes()
+            if (results := self._traces.replay(k, batch)) is not None:
+                return ClippedSum(*cast(list[Tensor], results))
+            compare = self._traces.begin_comparison(k, batch)
+        result = self._try_as_node(k, self._run_ghost_pass, *batch)
+        if result is not None and compare is not None:
+            compare(result)
         return result
 
-    def _compare_with_loop(self, shortcut: Shortcut) -> bool:
-        """Uses the model of node 0 and the first training samples, so all processes get the same answer."""
-        context = self._context
-        model = context.recipe.initial_model(0, context.X.device)
-        batch = build_trial_batch(context.recipe, context.task, context.train)
-        with KeepClassWeights():
-            return matches_plain_loop(shortcut, model, choose_trial_loss(context.recipe, context.task), *batch)
+    def _run_ghost_pass(self, model: nn.Module, *batch: Tensor) -> ClippedSum:
+        return clip_by_layers(model, self._context.loss_fn, self._privacy.max_grad_norm, *batch)
+
+    def _record_ghost_pass(self, model: nn.Module, *batch: Tensor) -> ClippedSum:
+        with KeepClassWeights(), self._context.recipe.casting(self._context.X.device):
+            return self._run_ghost_pass(model, *batch)
+
+    def _clip_vectorized(self, k: int, samples: Tensor) -> ClippedSum | None:
+        if not self._has_matched(clip_vectorized):
+            return None
+        arguments = self._context.loss_fn, self._privacy.max_grad_norm, *self._context.load_batch(samples, k)
+        return self._try_as_node(k, clip_vectorized, *arguments)
+
+    def _try_as_node(self, k: int, function: Callable[..., ClippedSum], *arguments: Any) -> ClippedSum | None:
+        """`function(model, *arguments)`; None if it fails. The loop over the samples raises the error of a bug."""
+        with self._forbid_changes(k), suppress(RuntimeError, ValueError, TypeError):
+            return cast(ClippedSum, self._call_as_node(k, function, self._nodes[k].model, *arguments))
+        return None
 
     def _clip_sequentially(self, k: int, index: Tensor) -> Iterator[ClippedSum]:
         node = self._nodes[k]
@@ -242,4 +288,6 @@ class PrivateLoopEngine(LoopEngine):
             super()._write_gradient(k, gradient)
             assert node.loss is not None
             loss = node.loss if math.isfinite(node.loss) else 0.0
-            yield ClippedSum(clip_rows(gradient[None], self._privacy.max_grad_norm), loss)
+            yield ClippedSum(
+                clip_rows(gradient[None], self._privacy.max_grad_norm), torch.tensor(loss, dtype=torch.float64)
+            )

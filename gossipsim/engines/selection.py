@@ -4,7 +4,7 @@
     fast       neural networks: machine code or faster kernels, equal to PyTorch up to rounding
     functions  the Python functions of `minimize`: traces or direct calls, and one optimizer
     stacked    all nodes in one forward and backward pass, equal to PyTorch up to rounding
-    loop       one node after the other; works for every model and optimizer
+    loop       one node after the other; works for every model and optimizer, and traces small models
 
 The first of the :data:`CANDIDATES` that has a plan for the run takes it. A candidate must declare all features of the
 run (:mod:`~gossipsim.engines.support`), implement all operations of the model, and agree with PyTorch in a trial
@@ -33,10 +33,8 @@ import torch
 from gossipsim.data.columns import Pair
 from gossipsim.data.problem import Problem
 from gossipsim.engines.base import COMPILED_ENGINES, EngineContext
-from gossipsim.engines.joint_steps import JointStepEngine, gains_from_joint_steps
-from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
-from gossipsim.engines.plans import CANDIDATES, Candidate, Plan, Request
+from gossipsim.engines.plans import CANDIDATES, Candidate, Plan, Request, choose_loop
 from gossipsim.engines.stacked.engine import UNEQUAL_MODELS
 from gossipsim.engines.supervisor import Choice, EngineSupervisor
 from gossipsim.engines.support import NOT_APPLICABLE, Refusal, Unstackable, combine_refusals, format_refusal
@@ -80,7 +78,7 @@ def select_engine(request: Request, world: World, *, compiled: bool = True, laye
     refusal = combine_refusals([common, local])
     if request.engine != "auto":
         raise ValueError(format_refusal(refusal.reason, request.engine))
-    loop = JointStepEngine if gains_from_joint_steps(context, request.profile) else LoopEngine
+    loop = choose_loop(request)
     reason = "the run began without compiled code" if refusal is NOT_APPLICABLE else refusal.reason
     return Choice(loop(context), "loop", reason)
 

@@ -79,6 +79,9 @@ class EngineSupervisor:
         description = f"{self._name}: {self._reason}"
         if self.engine.separation_reason is not None:
             description += f"; a model per node: {self.engine.separation_reason}"
+        note = self.engine.shortcut_note
+        if note is not None and not note.endswith(self._reason):  # one obstacle may exclude all shortcuts
+            description += f"; {note}"
         autograd_reason = self.engine.autograd_reason
         return description if autograd_reason is None else f"{description}; autograd if {autograd_reason}"
 

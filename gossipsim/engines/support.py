@@ -142,6 +142,31 @@ CONVOLUTIONAL = Support(
 )
 """The engine "fast" with faster kernels, where every node runs its own model and optimizer."""
 
+TRACED = Support(
+    {
+        Feature.LOADERS,
+        Feature.SINGLE_NODES,
+        Feature.DROPS,
+        Feature.SHARD_GRADIENTS,
+        Feature.UNSTACKED_TASK,
+        Feature.BF16,
+        Feature.SOFT_TARGETS,
+        Feature.CLIPPING,
+        Feature.AUGMENTATION,
+        Feature.FLOAT_BUFFERS,
+        Feature.INTEGER_BUFFERS,
+        Feature.UNEQUAL_BUFFERS,
+        Feature.FROZEN_PARAMETERS,
+        Feature.MODEL_STATE,
+        Feature.UNKNOWN_MODEL_CODE,
+        Feature.UNKNOWN_LOSS_CODE,
+        Feature.OPTIMIZER_PER_NODE,
+        Feature.INEXACT_OPTIMIZER,
+        Feature.WRAPPED_STEP,
+    }
+)
+"""The traces of the loop. Of the code with state or unknown effects, they take only that which changes just tensors."""
+
 FUNCTIONS = Support({Feature.SHARD_GRADIENTS, Feature.INEXACT_OPTIMIZER})
 """Of the inexact optimizers, it takes only those that call the user's oracle for each row."""
 

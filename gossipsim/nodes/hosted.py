@@ -156,16 +156,20 @@ class HostedModels:
         """Whether the user has chosen the step size of Frank-Wolfe, even if it equals the default."""
         return self.oracles.step_rule is not None and (self.recipe.names_step_size or not self.oracles.has_default_rule)
 
+    @cached_property
+    def _averages_iterates(self) -> bool:
+        return any(map(has_train_eval_modes, self.engine.optimizers))
+
     @contextmanager
     def at_averages(self) -> Iterator[None]:
         """A context in which the rows are the points to evaluate and store.
 
         They differ from the training points for optimizers with `train()` and `eval()`, which average their iterates.
         """
-        averaging = [optimizer for optimizer in self.engine.optimizers if has_train_eval_modes(optimizer)]
-        if not averaging:
+        if not self._averages_iterates:
             yield
             return
+        averaging = self.engine.optimizers
         training_rows = self.context.X.clone()
         try:
             for optimizer in averaging:

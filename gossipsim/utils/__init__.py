@@ -35,7 +35,6 @@ The process
     debugger        pdb during a call
 
 Imports
-    functional      calls a model with other values of its parameters
     import_path     makes the user's modules importable
     lazy_exports    packages that import on demand
     trials          the gate for calls of the user's code by checks
@@ -44,5 +43,6 @@ Imports
     imported_texts  the text of a module at its import
 
 PyTorch
+    functional      calls a model with other values of its parameters
     torch_private   its private APIs, with fallbacks
 """

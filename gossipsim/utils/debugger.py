@@ -15,6 +15,12 @@ _STOPS = [name for name in vars(bdb.Bdb) if name.startswith("dispatch_")]
 """The methods of all debuggers that raise BdbQuit."""
 
 
+def is_debugged() -> bool:
+    """Whether a debugger may stop in the user's code."""
+    monitoring = getattr(sys, "monitoring", None)  # debuggers use it from Python 3.12 on
+    return sys.gettrace() is not None or bool(monitoring and monitoring.get_tool(monitoring.DEBUGGER_ID))
+
+
 @contextmanager
 def support_debugger() -> Iterator[None]:
     """A context in which quitting a debugger raises KeyboardInterrupt, and pdb in a worker raises RuntimeError.

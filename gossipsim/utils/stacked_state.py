@@ -22,6 +22,14 @@ def unstack_entry(name: str, value: Any, p: Tensor, row: int) -> Any:
     return value[row] if _has_parameter_shape(name, value, p.shape) else value
 
 
+def unstack_entries(name: str, value: Any, p: Tensor) -> list[Any]:
+    """The state entries of all rows of a stacked parameter p, as copies."""
+    if _has_parameter_shape(name, value, p.shape):
+        return [row.clone() for row in value]
+    entry = unstack_entry(name, value, p, 0)
+    return [entry.clone() if isinstance(entry, Tensor) else entry for _ in range(len(p))]
+
+
 def stack_entries(name: str, values: Sequence[Any], p: Tensor) -> Any:
     """The state entry of a stacked parameter p, from those of its rows."""
     if name in SUMMED_COUNTERS:

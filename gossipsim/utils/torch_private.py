@@ -89,6 +89,14 @@ def get_gradient_hooks(tensor: Tensor) -> list[Callable[..., Any]]:
     return _read_hooks(tensor, _TENSOR_HOOKS)
 
 
+def has_gradient_hooks(tensors: Iterable[Tensor]) -> bool:
+    """Whether :func:`get_gradient_hooks` finds any, fast enough for every pass."""
+    return any(map(any, map(_READ_TENSOR_HOOKS, tensors)))
+
+
+_READ_TENSOR_HOOKS = attrgetter(*_TENSOR_HOOKS)
+
+
 def get_step_hooks(optimizer: Optimizer) -> list[Callable[..., Any]]:
     """The hooks that run before and after an optimizer's step."""
     return _read_hooks(optimizer, _STEP_HOOKS)
@@ -401,11 +409,33 @@ class DispatchMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return False
 
 
+def is_operator(function: object) -> bool:
+    """Whether a function is one that a :class:`DispatchMode` sees."""
+    return isinstance(function, torch._ops.OpOverload)
+
+
 def list_written_tensors(operator: Any, args: Sequence[Any], keywords: Mapping[str, Any]) -> list[Tensor]:
-    """The arguments that an operator changes in place, as a :class:`DispatchMode` sees them."""
+    """The arguments that an operator changes in place."""
+    if operator is torch.ops.aten.native_batch_norm.default:  # its schema does not say so
+        return [statistic for statistic in args[3:5] if statistic is not None and args[5]]
     if not operator._schema.is_mutable:
         return []
     parameters = operator._schema.arguments
     by_name = dict(zip((parameter.name for parameter in parameters), args, strict=False)) | dict(keywords)
     written = [by_name.get(parameter.name) for parameter in parameters if parameter.is_write]
     return [leaf for leaf in pytree.tree_leaves(written) if isinstance(leaf, Tensor)]
+
+
+def list_python_bindings(operator: Any) -> list[Callable[..., Any]]:
+    """The functions with the name of an operator, the fastest first."""
+    packet = operator.overloadpacket
+    modules = torch._C._VariableFunctions, torch._C._nn
+    return [getattr(module, packet.__name__) for module in modules if hasattr(module, packet.__name__)]
+
+
+def identify_storage(tensor: Tensor) -> int:
+    """A number that tensors share if they are views of the same memory. A sparse or wrapped one has its own."""
+    try:
+        return int(torch._C._storage_address(tensor))  # type: ignore[attr-defined]
+    except RuntimeError:
+        return id(tensor)

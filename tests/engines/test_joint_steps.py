@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from gossipsim.engines.joint_steps import JointStepEngine
+from gossipsim.engines.joint_steps import JointOptimizer
 from gossipsim.optim.constraints import L1, NuclearBall
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
@@ -17,7 +17,7 @@ LABELS = (INPUTS[:, 0] > 0).long()
 
 
 class Branching(nn.Module):
-    """No engine stacks it. With `skips`, a layer has no gradient for some batches."""
+    """No engine compiles it. With `skips`, a layer has no gradient for some batches."""
 
     def __init__(self, skips=False):
         super().__init__()
@@ -49,12 +49,12 @@ CASES = {
     "name", [name if name == "muon" else pytest.param(name, marks=pytest.mark.slow) for name in CASES]
 )
 def test_records_equal_those_of_the_loop(name, monkeypatch):
-    joint_steps, step = [], JointStepEngine._step_jointly
-    monkeypatch.setattr(JointStepEngine, "_step_jointly", lambda *args: joint_steps.append(1) or step(*args))
+    joint_steps, step = [], JointOptimizer.try_step
+    monkeypatch.setattr(JointOptimizer, "try_step", lambda self: joint_steps.append(step(self)) or joint_steps[-1])
     options = {"model": Branching, "train": (INPUTS, LABELS), "nodes": 4, "batch_size": 8, "epochs": 2} | CASES[name]
     (loop,) = gs.train(engine="loop", **options).runs
     assert not joint_steps
     (joint,) = gs.train(**options).runs
-    assert joint_steps
+    assert any(joint_steps)
     for file in ("history.jsonl", "steps.jsonl"):
         assert (joint.directory / file).read_text() == (loop.directory / file).read_text()

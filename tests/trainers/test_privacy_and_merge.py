@@ -35,7 +35,7 @@ def normalized() -> nn.Module:
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("disabled", ["_try_shortcut", "_clip_sequentially"])
+@pytest.mark.parametrize("disabled", ["_has_matched", "_clip_sequentially"])
 def test_dp_sgd_matches_numpy(disabled: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PrivateLoopEngine, disabled, lambda *_: [])
     parts = parts_of(config(nodes=3, trainer=PRIVATE))

@@ -139,7 +139,7 @@ def weigh_by_function(output: Tensor, target: Tensor) -> Tensor:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("disabled", ["_try_shortcut", "_clip_sequentially"])
+@pytest.mark.parametrize("disabled", ["_has_matched", "_clip_sequentially"])
 @pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(weight=WEIGHTS), weigh_by_function], ids=["module", "function"])
 def test_class_weights_and_ignored_labels_match_opacus(loss: Any, disabled: str, monkeypatch: Any) -> None:
     import_accountant()

@@ -25,6 +25,7 @@ from torch import Tensor
 
 from gossipsim.engines.tolerances import GRADIENT_TOLERANCE
 from gossipsim.engines.tracing.recording import Trace, Untraceable, record
+from gossipsim.engines.tracing.replay import BoundTrace, Call, replay_mode
 from gossipsim.tasks.functions import NodeObjective, list_arrays, map_arrays
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.streams import generator, seeded
@@ -44,6 +45,8 @@ class _Block(NamedTuple):
     """The part of a block that a process hosts.
 
     Attributes:
+        trace: Its inputs are the points and the arrays of the batch, and its outputs the values and the gradients.
+        value_calls, gradient_calls: The calls for only the values, and for both.
         rows: The hosted row at each position of the block.
         hosted: The hosted rows of its nodes.
         positions: Their positions in the block.
@@ -51,7 +54,9 @@ class _Block(NamedTuple):
         data: The arrays of the data at all positions, (block, samples, ...) each.
     """
 
-    trace: Trace
+    trace: BoundTrace
+    value_calls: list[Call]
+    gradient_calls: list[Call]
     rows: Tensor
     hosted: slice
     positions: slice
@@ -99,15 +104,18 @@ class TracedObjectives:
     def evaluate(self, X: Tensor, positions: Tensor | None, G: Tensor | None) -> list[float]:
         """The values at the rows (n, d), on the samples at `positions` (n, batch). Writes the gradients into G."""
         losses = []
-        with torch.inference_mode():  # saves a third of the cost of small operators
-            for trace, rows, hosted, own, _, data in self._blocks:
-                batches = (
-                    data if positions is None or not data else _select_batches(data, positions.index_select(0, rows))
-                )
-                values, gradients = trace(X.index_select(0, rows), *batches)
-                losses += values.tolist()[own]
+        with replay_mode():
+            for block in self._blocks:
+                points, *batches = block.trace.inputs
+                torch.index_select(X, 0, block.rows, out=points)
+                if positions is not None and batches:
+                    _select_batches(block.data, positions.index_select(0, block.rows), batches)
+                for call in block.value_calls if G is None else block.gradient_calls:
+                    call()
+                values, gradients = block.trace.outputs
+                losses += values.tolist()[block.positions]
                 if G is not None:
-                    G[hosted] = gradients[own]
+                    G[block.hosted] = gradients[block.positions]
         return losses
 
     def matches_functions(self, X: Tensor, positions: Tensor | None) -> bool:
@@ -197,8 +205,9 @@ class TracedObjectives:
 
     def _record_node(self, objective: NodeObjective, x: Tensor) -> Trace:
         batch = [self._take_any_batch(array[None])[0] for array in list_arrays(objective.data)]
-        trace = record(partial(_differentiate, objective), x.clone().requires_grad_(), *batch)
-        if trace.nbytes > MAX_NODE_BYTES:
+        inputs = [x.clone().requires_grad_(), *batch]
+        trace = record(partial(_differentiate, objective, *inputs), inputs, MAX_NODE_BYTES)
+        if trace.draws or trace.changed_inputs:
             raise Untraceable
         return trace
 
@@ -216,13 +225,17 @@ class TracedObjectives:
         filled = [min(max(node, nodes[0]), nodes[-1]) for node in range(start, start + size)]
         constants = _stack_columns([all_constants[owners[node]] for node in filled])
         data = _stack_columns([list_arrays(self._objectives[owners[node]].data) for node in filled])
-        batches = list(map(self._take_any_batch, data))
+        batches = data if self._batch_size is None else list(map(self._take_any_batch, data))
+        inputs = [_draw_points(x, size), *batches]
         with torch.no_grad():
-            trace = record(partial(torch.vmap(self._call_node), constants), x.reshape(1, -1).repeat(size, 1), *batches)
+            trace = record(partial(torch.vmap(self._call_node), constants, *inputs), inputs, math.inf)
+        bound = BoundTrace(trace, inputs)
         first_hosted = min(owners)
         hosted = slice(nodes[0] - first_hosted, nodes[-1] + 1 - first_hosted)
         positions = slice(nodes[0] - start, nodes[-1] + 1 - start)
-        return _Block(trace, torch.tensor(filled) - first_hosted, hosted, positions, constants, data)
+        rows = torch.tensor(filled) - first_hosted
+        calls = bound.list_calls(bound.outputs[:1]), bound.list_calls(bound.outputs)
+        return _Block(bound, *calls, rows, hosted, positions, constants, data)
 
 
 @contextmanager
@@ -322,8 +335,9 @@ def _stack_columns(rows: Sequence[Sequence[Tensor]]) -> list[Tensor]:
     return [torch.stack(column) for column in zip(*rows, strict=True)]
 
 
-def _select_batches(data: Sequence[Tensor], positions: Tensor) -> list[Tensor]:
-    """The samples at the positions (block, batch) of each array (block, samples, ...)."""
+def _select_batches(data: Sequence[Tensor], positions: Tensor, batches: Sequence[Tensor]) -> None:
+    """Copies the samples at the positions (block, batch) of each array (block, samples, ...) into its batch."""
     size, samples = data[0].shape[:2]
     index = (positions + torch.arange(0, size * samples, samples).unsqueeze(1)).view(-1)
-    return [array.flatten(0, 1).index_select(0, index).view(*positions.shape, *array.shape[2:]) for array in data]
+    for array, batch in zip(data, batches, strict=True):
+        torch.index_select(array.flatten(0, 1), 0, index, out=batch.flatten(0, 1))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-import sys
 import threading
 from collections.abc import Sequence
 
@@ -20,6 +19,7 @@ from gossipsim.experiments.execution.local import find_fork_problem, uses_gpu
 from gossipsim.spec.config import RunSpec
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.debugger import is_debugged
 from gossipsim.utils.launchers import find_launcher
 from gossipsim.utils.limits import count_cores
 from gossipsim.world.gpus import can_fork
@@ -36,17 +36,12 @@ PARAMETER_SAMPLE_SECONDS = 5e-10
 
 def may_use_all_cores(runs: Sequence[RunSpec]) -> bool:
     """Whether concurrent runs save time, and change nothing else."""
-    if len(runs) < 2 or count_cores() < 2 or _is_debugged() or _is_worker() or any(map(uses_gpu, runs)):
+    if len(runs) < 2 or count_cores() < 2 or is_debugged() or _is_worker() or any(map(uses_gpu, runs)):
         return False
     groups = group_by(runs, lambda run: cache_key(select_specs(run, "model", "trainer"))).values()
     if sum(len(alike) * _guess_seconds(alike[0]) for alike in groups) < MIN_SECONDS:
         return False
     return is_free_of_effects(runs) and not any(map(find_fork_problem, runs)) and can_fork()
-
-
-def _is_debugged() -> bool:
-    monitoring = getattr(sys, "monitoring", None)  # debuggers use it from Python 3.12 on
-    return sys.gettrace() is not None or bool(monitoring and monitoring.get_tool(monitoring.DEBUGGER_ID))
 
 
 def _is_worker() -> bool:

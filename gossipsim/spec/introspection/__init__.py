@@ -9,6 +9,7 @@ and keep `dis` and `ast` inside it.
     python_code      the verdict on the purity of a model, a loss, an oracle or a scheduler
     log_variables    whether a variable that training changes is read, or only kept for a log
     outside_changes  replaced parameters, and changed tensors and numbers that are not buffers
+    reached_values   watches the Python values that some code reads
     structure        compares and watches the layers and settings of models
     identity         digests of objects, for the keys of runs
     own_code         digests of the user's modules as they were imported, for the keys of runs

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import builtins
 import sys
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -186,6 +187,7 @@ class CodeReport:
     Attributes:
         state: How the code changes Python objects that outlive a call, or None.
         unknown: Something that is not known to be free of effects, or None.
+        python_effect: The first of these two that is not just a change to a tensor, which a trace can see; or None.
         untraceable: What the forward pass of a module among the roots does that a trace would miss, or None.
         raises: Whether such a forward pass has assertions or raises errors. Complete only if it is traceable.
         autograd_function: The name of a custom autograd function that it uses, or None.
@@ -193,10 +195,12 @@ class CodeReport:
         objects: The objects that it can reach, by their id.
         custom_names: The attributes and strings in code that is not built in.
         variables: Name, getter and value of each global, enclosing and class variable that it reads as a constant.
+        lookups: The getters of all such variables, whatever their values.
     """
 
     state: str | None = None
     unknown: str | None = None
+    python_effect: str | None = None
     untraceable: str | None = None
     raises: bool = False
     autograd_function: str | None = None
@@ -204,6 +208,7 @@ class CodeReport:
     objects: dict[int, object] = field(default_factory=dict)
     custom_names: set[str] = field(default_factory=set)
     variables: list[tuple[str, Callable[[], object], object]] = field(default_factory=list)
+    lookups: list[Callable[[], object]] = field(default_factory=list)
 
     def describe_variables(self) -> tuple[str, ...]:
         """The values of the variables when the code was read."""
@@ -337,8 +342,10 @@ class _CodeReader:
             return value.values() if isinstance(value, dict) else value
         if (parts := list_call_parts(value)) is not None:
             return parts
+        if isinstance(value, weakref.ref):  # recurrent layers refer to their weights in this way
+            return [value()]
         if isinstance(value, Iterator | torch.Generator):
-            self._report.state = self._report.state or f"advances a {type(value).__name__} object"
+            self._record_state(f"advances a {type(value).__name__} object")
         elif isinstance(value, type) and issubclass(value, torch.autograd.Function):
             self._report.autograd_function = value.__name__
         elif not isinstance(value, Tensor | np.ndarray | torch.optim.Optimizer):
@@ -424,6 +431,7 @@ class _CodeReader:
 
     def _watch_variable(self, name: str, read: Callable[[], object]) -> object:
         value = read()
+        self._report.lookups.append(read)
         if isinstance(value, (*CONSTANT_TYPES, tuple)):
             self._report.variables.append((name, read, value))
         return value
@@ -470,18 +478,26 @@ class _CodeReader:
                 if not applies:
                     continue
                 change = f"may change a {type(value).__name__} with {method}"
+                python_effect = self._report.python_effect
                 if on_local or (method == "__setitem__" and not isinstance(value, CONTAINERS)):
                     self._record_unknown(change)  # usually a temporary object
                 else:
                     self._record_state_change(function, change)
+                if isinstance(value, Tensor):
+                    self._report.python_effect = python_effect
+
+    def _record_state(self, finding: str) -> None:
+        self._report.state = self._report.state or finding
+        self._report.python_effect = self._report.python_effect or finding
 
     def _record_unknown(self, finding: str) -> None:
         self._report.unknown = self._report.unknown or finding
+        self._report.python_effect = self._report.python_effect or finding
 
     def _record_state_change(self, function: FunctionType, change: str) -> None:
         finding = f"{change} in {function.__name__}"
         if is_user_file(function.__code__.co_filename):
-            self._report.state = self._report.state or finding
+            self._record_state(finding)
         else:  # a library has caches and unused branches, so its text proves little
             self._record_unknown(finding)
 

@@ -1,0 +1,61 @@
+"""Watches the Python values that some code reads, such as a global weight, or an attribute of a loss."""
+
+from __future__ import annotations
+
+import itertools
+import operator
+from collections.abc import Collection, Iterable, Iterator
+from types import ModuleType
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import nn
+
+from gossipsim.spec.introspection.python_code import PURE_PACKAGES, CodeReport, get_package
+from gossipsim.spec.introspection.references import CONTAINERS
+
+
+class ReachedValues:
+    """A shallow copy of the variables, containers, attributes and arrays that some code reaches; not of its tensors.
+
+    Args:
+        ignored: Objects whose attributes the caller watches.
+
+    Attributes:
+        size: The number of entries that each comparison reads.
+    """
+
+    def __init__(self, code: CodeReport, ignored: Iterable[object]) -> None:
+        self._lookups = code.lookups
+        ignored_ids = set(map(id, ignored))
+        objects = [value for key, value in code.objects.items() if key not in ignored_ids]
+        self._arrays: list[NDArray[np.generic]] = [value for value in objects if isinstance(value, np.ndarray)]
+        self._containers = [container for value in objects for container in _iter_containers(value)]
+        self.size = len(self._lookups) + sum(map(len, self._containers)) + sum(array.size for array in self._arrays)
+
+    def read(self) -> list[object]:
+        """The present values, for :meth:`has_changed`."""
+        entries = itertools.chain.from_iterable(self._containers)
+        return [*map(operator.call, self._lookups), *entries, [array.tobytes() for array in self._arrays]]
+
+    def has_changed(self, earlier: list[object]) -> bool:
+        """Whether any of the values is another object by now, or an array has other entries."""
+        present = self.read()
+        if len(present) != len(earlier) or present.pop() != earlier[-1]:
+            return True
+        return any(map(operator.is_not, present, earlier))
+
+
+def _iter_containers(value: object) -> Iterator[Collection[object]]:
+    """Live views of the entries and the attributes of an object."""
+    if isinstance(value, dict):
+        yield from (value.keys(), value.values())
+    elif isinstance(value, CONTAINERS):
+        yield value
+    elif isinstance(value, nn.Module):
+        for attribute in vars(value).values():  # its parameters, buffers, children and hooks
+            if isinstance(attribute, dict):
+                yield attribute.values()
+        yield vars(value).values()
+    elif not isinstance(value, type | ModuleType) and get_package(value) not in PURE_PACKAGES | {"gossipsim"}:
+        yield getattr(value, "__dict__", {}).values()

@@ -1,0 +1,247 @@
+"""A traced run has the bits of the loop, or continues in the loop."""
+
+import json
+import sys
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.nn.utils.rnn import pack_padded_sequence
+
+import gossipsim as gs
+from gossipsim.engines.tracing import models, replay
+from tests.engines.tracing.networks import LABELS, NETWORKS, SAMPLES, SEQUENCES, VECTORS, Network, Recurrent, Wide
+
+pytestmark = pytest.mark.usefixtures("in_tmp_path")
+
+
+@pytest.fixture
+def replays(monkeypatch):
+    """The batch size of each pass that a trace has replaced."""
+    sizes, run = [], models.ModelTraces.replay
+
+    def count(self, k, batch):
+        results = run(self, k, batch)
+        sizes.extend([] if results is None else [len(batch[0])])
+        return results
+
+    monkeypatch.setattr(models.ModelTraces, "replay", count)
+    monkeypatch.setattr(models, "is_debugged", lambda: False)  # coverage looks like a debugger
+    return sizes
+
+
+def train(network, labels=LABELS, **options):
+    options = {"nodes": 2, "batch_size": 8, "steps": 7, "eval_every": 7, "loss": network.loss} | options
+    (run,) = gs.train(network.build, (network.inputs, labels), **options).runs
+    return run
+
+
+def describe_engine(run):
+    lines = map(json.loads, (run.directory / "timing.jsonl").read_text().splitlines())
+    return [line["engine"] for line in lines if "engine" in line][-1]
+
+
+def assert_equal_runs(run, loop):
+    assert run.status == loop.status == "complete"
+    assert (run.history, run.steps) == (loop.history, loop.steps)
+    torch.testing.assert_close(run.model(node=1).state_dict(), loop.model(node=1).state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("name", NETWORKS)
+def test_a_traced_model_has_the_bits_of_the_loop(name, replays):
+    run = train(NETWORKS[name])
+    assert "; traced" in describe_engine(run)
+    assert len(replays) == 11  # all but the first step, and one pass of the second
+    assert_equal_runs(run, train(NETWORKS[name], engine="loop"))
+
+
+SETTINGS = {
+    "short last batch": {"strategy": gs.strategies.FedAvg(local_epochs=1, participation=0.5), "nodes": 4},
+    "gradients at other points": {"strategy": gs.strategies.GTSARAH(), "optimizer": "SGD"},
+    "tracking": {"strategy": "GradientTracking"},
+    "closure": {"optimizer": partial(torch.optim.LBFGS, max_iter=2, lr=0.1)},
+    "clipping": {"overrides": {"optimizer.clip_grad_norm": 0.1}},
+    "bf16": {"overrides": {"trainer.params.precision": "bf16"}},
+    "whole shards": {"batch_size": None},
+    "independent": {"overrides": {"trainer.params.init": "independent"}},
+}
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("name", SETTINGS)
+def test_other_settings_have_the_bits_of_the_loop(name, replays):
+    network = NETWORKS["batch norm and dropout"]
+    run = train(network, **SETTINGS[name])
+    assert set(replays) >= ({8, 6} if name == "short last batch" else {replays[0]})
+    assert_equal_runs(run, train(network, engine="loop", **SETTINGS[name]))
+
+
+@pytest.mark.slow
+def test_processes_and_a_resumed_run_have_the_same_bits(replays):
+    network, options = NETWORKS["batch norm and dropout"], {"nodes": 4, "optimizer": "Adam", "eval_every": 2}
+    whole = train(network, steps=10, **options)
+    assert_equal_runs(train(network, steps=10, processes=2, **options), whole)
+    train(network, steps=4, name="parts", **options)
+    replays.clear()
+    assert_equal_runs(train(network, steps=10, name="parts", resume=True, **options), whole)
+    assert 0 < len(replays) < 6 * 4
+
+
+class Branching(Wide):
+    def forward(self, x):
+        return super().forward(x if x[0, 0] > 2 else -x)
+
+
+class Selecting(Wide):
+    def forward(self, x):
+        return super().forward(x - x[x > -2.5].mean())
+
+
+class Packing(Recurrent):
+    """Nearly all of its sequences have the full length, so two comparisons would agree."""
+
+    def __init__(self):
+        super().__init__(nn.GRU)
+
+    def forward(self, x):
+        lengths = 5 - (x[:, 0, 0] > 2).long()
+        _, h = self.layer(pack_padded_sequence(x, lengths, batch_first=True, enforce_sorted=False))
+        return self.head(h.transpose(0, 1).flatten(1))
+
+
+class Splitting(Wide):
+    def forward(self, x):
+        first, second = torch.tensor_split(x, 4 + (x[:, 0].max() > 2.4).long()[None], dim=1)
+        return super().forward(torch.cat([second, first], 1))
+
+
+class Counting(Wide):
+    def __init__(self):
+        super().__init__()
+        self.calls = 0
+
+    def forward(self, x):
+        self.calls += self.training
+        return super().forward(x) / (1 + self.calls // 5)
+
+
+class WrapsWeight(Wide):
+    def forward(self, x):
+        return super().forward(x * nn.Parameter(self.hidden.weight.detach()).mean(0))
+
+
+UNTRACEABLE = {
+    "reads the values": Network(Branching),
+    "depends on values": Network(Selecting),
+    "reads the values of a tensor": Network(Packing, SEQUENCES),
+    "reads the values of": Network(Splitting),
+    "assigns to calls": Network(Counting),
+    "without an operator": Network(WrapsWeight),
+    "sparse": Network(lambda: nn.Sequential(nn.EmbeddingBag(11, 3, sparse=True)), NETWORKS["transformer"].inputs),
+}
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("reason", UNTRACEABLE)
+def test_a_model_that_a_trace_cannot_repeat_keeps_the_loop(reason, replays):
+    run = train(UNTRACEABLE[reason])
+    assert not replays
+    assert reason in describe_engine(run).partition("not traced")[2]
+    assert_equal_runs(run, train(UNTRACEABLE[reason], engine="loop"))
+
+
+def test_a_trace_with_other_bits_is_never_used(replays, monkeypatch):
+    def bind_inexactly(function, args, keywords, result):
+        return lambda: result.copy_(function(*args, **keywords) * (1 + 2e-7 * result.is_floating_point()))
+
+    monkeypatch.setattr(replay, "_bind_to_result", bind_inexactly)
+    run = train(NETWORKS["cat"])
+    assert not replays
+    assert "other results than plain PyTorch" in describe_engine(run)
+
+
+class WeightedLoss:
+    """It reads one value of each kind that other code may change."""
+
+    def __init__(self):
+        self.factor, self.settings, self.weights = 1.0, {"factor": 1.0}, torch.ones(3)
+        self.table = torch.ones(2).numpy()
+
+    def __call__(self, output, target):
+        factor = self.factor * self.settings["factor"] * float(self.table[0]) * FACTOR
+        return factor * functional.cross_entropy(output, target, self.weights.square())
+
+
+FACTOR = 1.0
+
+CHANGES = {
+    "attribute": lambda loss, built: setattr(loss, "factor", 2.0),
+    "dict": lambda loss, built: loss.settings.update(factor=2.0),
+    "tensor": lambda loss, built: loss.weights.data[2].fill_(3.0),
+    "new tensor": lambda loss, built: setattr(loss, "weights", torch.tensor([1.0, 2.0, 3.0])),
+    "array": lambda loss, built: loss.table.fill(2.0),
+    "global": lambda loss, built: setattr(sys.modules[WeightedLoss.__module__], "FACTOR", 2.0),
+    "hook": lambda loss, built: [model[0].weight.register_hook(torch.neg) for model in built],
+    "module hook": lambda loss, built: [model[0].register_forward_hook(lambda _, x, y: -y) for model in built],
+    "mode": lambda loss, built: [model[1].eval() for model in built],
+    "rate": lambda loss, built: [setattr(model[3], "p", 0.1) for model in built],
+}
+
+
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize("name", CHANGES)
+def test_a_run_continues_in_the_loop_after_a_change(name, replays, monkeypatch):
+    def train_with_change(**options):
+        loss, built = WeightedLoss(), []
+        monkeypatch.setitem(globals(), "FACTOR", 1.0)
+
+        def build():
+            built.append(NETWORKS["batch norm and dropout"].build())
+            return built[-1]
+
+        class Changing(gs.strategies.LocalThenGossip):
+            def round(self, nodes, mix):
+                super().round(nodes, mix)
+                if nodes.step == 4:
+                    CHANGES[name](loss, built)
+
+        return train(Network(build, loss=loss), strategy=Changing(), **options)
+
+    run = train_with_change()
+    assert len(replays) == 5, describe_engine(run)
+    assert "not traced" in describe_engine(run)
+    assert_equal_runs(run, train_with_change(engine="loop"))
+
+
+@pytest.mark.slow
+def test_an_error_in_a_later_batch_comes_from_the_users_line(replays):
+    class Lookup(Wide):
+        def forward(self, x):
+            return super().forward(x) * torch.ones(1).index_select(0, (x[:, 0] > 50).long() * self.training)[:, None]
+
+    inputs = VECTORS.clone()
+    inputs[SAMPLES - 1, 0] = 99
+    with pytest.raises(IndexError) as error:
+        train(Network(Lookup, inputs), batch_size=2, steps=22, eval_every=22, on_error="raise")
+    assert replays
+    assert "forward" in [entry.name for entry in error.traceback]
+
+
+@pytest.mark.slow
+def test_the_number_of_traces_is_bounded(replays, monkeypatch):
+    monkeypatch.setattr(models, "MAX_TRACES", 1)
+    run = train(NETWORKS["cat"], **SETTINGS["short last batch"])
+    assert set(replays) == {8}
+    assert_equal_runs(run, train(NETWORKS["cat"], engine="loop", **SETTINGS["short last batch"]))
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("name", ["cat", "own loss", "class weights"])
+def test_traced_ghost_clipping_has_the_bits_of_the_plain_one(name, replays):
+    options = {"privacy": {"noise_multiplier": 0.5, "max_grad_norm": 0.3, "seeded": True}}
+    run = train(NETWORKS[name], **options)
+    assert replays
+    assert_equal_runs(run, train(NETWORKS[name], engine="loop", **options))
