@@ -66,7 +66,8 @@ class RowLayout:
 
         Sparse buffers, such as an adjacency matrix, are constants of the model.
         """
-        frozen = {name: p.detach() for name, p in model.named_parameters() if name in self.frozen}
+        parameters = model.named_parameters() if self.frozen else ()  # the walk takes as long as the rest
+        frozen = {name: p.detach() for name, p in parameters if name in self.frozen}
         buffers = dict(model.named_buffers())
         if not self._initial_buffers <= buffers.keys():  # after `self.a = self.b`, torch lists the tensor only once
             with_aliases = model.named_buffers(remove_duplicate=False)

@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
@@ -718,7 +719,8 @@ class LoopEngine(Engine):
         return [self._context.layout.buffers_of(node.model) for node in self._nodes]
 
     def select_buffers(self, rows: Sequence[int], names: Sequence[str]) -> list[list[torch.Tensor]]:
-        by_node = [[self._get_model(k).get_buffer(name) for name in names] for k in rows]
+        getters = list(map(attrgetter, names))  # several times as fast as `get_buffer`
+        by_node = [[get(model) for get in getters] for model in map(self._get_model, rows)]
         unset = self._context.X.new_empty(0)  # training may set a buffer to None, which is one more size
         return [[unset if buffer is None else buffer for buffer in buffers] for buffers in by_node]
 

@@ -7,9 +7,9 @@ the results.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import cached_property
-from typing import cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -19,7 +19,6 @@ from gossipsim.engines.decay import Group, list_sgd_groups
 from gossipsim.engines.joint_steps import JointOptimizer
 from gossipsim.engines.layout import aligned, list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
-from gossipsim.engines.node import Node
 from gossipsim.engines.queries import Query
 from gossipsim.engines.tracing.models import ModelTraces, Results
 from gossipsim.optim.roles import share_roles
@@ -42,6 +41,7 @@ class QuickLoopEngine(LoopEngine):
             self._joint = JointOptimizer(context, self._nodes) if steps_jointly else None
         self._trace_obstacle = trace_obstacle
         self._traces = None if trace_obstacle else ModelTraces(context, self._nodes, self._differentiate)
+        self._plain_loss: Tensor | None = None  # of the last plain pass, for its comparison
         self._has_stepped = False  # the first step is plain: it creates the states, and tells the schedulers about it
 
     @property
@@ -59,10 +59,6 @@ class QuickLoopEngine(LoopEngine):
 
     def list_decaying_groups(self) -> list[Group]:
         return list_sgd_groups(self._optimizers)  # in every step, and without their states
-
-    def __iter__(self) -> Iterator[Node]:
-        self._return_states()
-        return super().__iter__()
 
     def separate_nodes(self, reason: str) -> None:
         self._end_joint_steps()  # only separate steps run hooks, and set attributes such as `fw_gap`
@@ -176,7 +172,11 @@ class QuickLoopEngine(LoopEngine):
             compare = self._traces.begin_comparison(k, self._get_batch(k))
             super()._backpropagate(k)
             if compare is not None:
-                compare([torch.tensor(node.loss, dtype=torch.float64), *(_flatten(p.grad) for p in node.parameters)])
+                compare([self._plain_loss, *(_flatten(p.grad) for p in node.parameters)])
+
+    def _detach_loss(self, loss: Tensor) -> Any:
+        self._plain_loss = loss.detach()
+        return super()._detach_loss(loss)
 
     def _replay(self, k: int) -> Results | None:
         """The results of :meth:`_differentiate` from a trace, whose loss it records; None for a plain pass."""
@@ -185,7 +185,7 @@ class QuickLoopEngine(LoopEngine):
         results = self._traces.replay(k, self._get_batch(k))
         if results is not None:
             assert results[0] is not None
-            loss = results[0].item()
+            loss = 0.0 + results[0].item()  # the loop sums losses, which turns -0.0 into 0.0
             if not math.isfinite(loss):
                 self._context.finiteness.origins.check_losses(slice(k, k + 1), torch.as_tensor(loss))
             self._record_loss(k, loss)
@@ -196,7 +196,7 @@ class QuickLoopEngine(LoopEngine):
         with self._context.recipe.casting(inputs.device):
             loss = self._compute_loss(model, inputs, targets)
         gradients = torch.autograd.grad(loss, list_trainable_parameters(model), allow_unused=True)
-        return [loss.double().reshape(()) + 0.0, *map(_flatten, gradients)]  # as the loop sums it
+        return [loss, *map(_flatten, gradients)]
 
 
 def _flatten(gradient: Tensor | None) -> Tensor | None:

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from gossipsim.engines.base import EngineContext, try_forward_pass
 from gossipsim.engines.layout import make_writable
 from gossipsim.utils.streams import generator, seeded
-from gossipsim.utils.torch_private import get_buffer_slots, list_non_persistent_buffers
+from gossipsim.utils.torch_private import get_buffer_slots, identify_storage, list_non_persistent_buffers
 from gossipsim.utils.trials import trial_mode
 from gossipsim.world import World
 
@@ -91,27 +91,33 @@ def join_buffers(buffers: Sequence[Tensor]) -> Tensor:
     return torch.cat([view_as_real(value.detach()).reshape(-1).double() for value in buffers])
 
 
-def read_row(buffers: Sequence[Tensor], sizes: Sequence[int]) -> Tensor:
-    """The row of a message with these numbers of entries. A buffer that has been resized is NaN there."""
-    parts = [view_as_real(value.detach()) for value in buffers]
-    return join_buffers(
-        [
-            part if part.numel() == size else part.new_full([size], math.nan, dtype=torch.float64)
-            for part, size in zip(parts, sizes, strict=True)
-        ]
-    )
+def read_rows(by_node: Sequence[Sequence[Tensor]], sizes: Sequence[int]) -> Tensor:
+    """The messages (n, b) in float64, from buffers with these numbers of entries. A resized buffer is NaN there."""
+    columns = []
+    for buffers, size in zip(zip(*by_node, strict=True), sizes, strict=True):
+        parts = [_flatten_to_size(view_as_real(buffer), size) for buffer in buffers]
+        columns.append(torch.stack(parts).detach().double())
+    return torch.cat(columns, dim=1)
 
 
-def fill_buffers(buffers: Sequence[Tensor], sizes: Sequence[int], row: Tensor, weights: Tensor) -> None:
-    """The inverse of :func:`read_row`, in place. Integers are rounded, and NaN leaves an entry as it is.
+def _flatten_to_size(values: Tensor, size: int) -> Tensor:
+    return values.flatten() if values.numel() == size else values.new_full([size], math.nan, dtype=torch.float64)
+
+
+@torch.no_grad()
+def fill_buffers(by_node: Sequence[Sequence[Tensor]], sizes: Sequence[int], B: Tensor, weights: Tensor) -> None:
+    """The inverse of :func:`read_rows`, in place. Integers are rounded, and NaN leaves an entry as it is.
 
     Args:
         weights: The rows of the nodes. A buffer that `forward` has set to a view of a weight gets its own memory first.
     """
-    for buffer, values in zip(buffers, torch.split(row, list(sizes)), strict=True):
-        if buffer.untyped_storage().data_ptr() == weights.untyped_storage().data_ptr():
-            buffer.data = buffer.detach().clone()
-        target = view_as_real(make_writable(buffer).detach())
-        if target.numel() == len(values):
-            shaped = (values if target.is_floating_point() else values.round()).view(target.shape).to(target.device)
-            target.copy_(torch.where(shaped.isnan(), target, shaped))
+    weight_storage = identify_storage(weights)
+    has_gaps = B.is_cuda or bool(B.isnan().any())  # the answer would wait for a GPU
+    for buffers, columns in zip(zip(*by_node, strict=True), torch.split(B, list(sizes), dim=1), strict=True):
+        for buffer, values in zip(buffers, columns.unbind(), strict=True):
+            if identify_storage(buffer) == weight_storage:
+                buffer.data = buffer.clone()
+            target = view_as_real(make_writable(buffer))
+            if target.numel() == values.numel():
+                shaped = (values if target.is_floating_point() else values.round()).view_as(target).to(target.device)
+                target.copy_(torch.where(shaped.isnan(), target, shaped) if has_gaps else shaped)

@@ -42,7 +42,7 @@ from gossipsim.engines.supervisor import EngineSupervisor
 from gossipsim.engines.tracing.watch import TraceWatch
 from gossipsim.mixing.messages import Compressed, Compression, Encoder
 from gossipsim.network import Clock, Mask
-from gossipsim.nodes.buffers import fill_buffers, read_row
+from gossipsim.nodes.buffers import fill_buffers, read_rows
 from gossipsim.nodes.hosted import HostedModels
 from gossipsim.nodes.kept import KeptState, Records
 from gossipsim.nodes.objective import COUNTED_ORACLES, ObjectiveOracles
@@ -454,8 +454,7 @@ class Nodes:
         if not (self.shared_buffers and len(self)):
             return self.X.new_zeros(len(self), self.buffer_width, dtype=torch.float64)
         by_node = self.engine.select_buffers(self._ledger.all_rows, self.shared_buffers)
-        sizes = self._models.buffer_sizes
-        return torch.stack([read_row(buffers, sizes) for buffers in by_node]).to(self.X.device)
+        return read_rows(by_node, self._models.buffer_sizes).to(self.X.device)
 
     def write_buffers(self, B: torch.Tensor) -> None:
         """Sets the `shared_buffers` of the nodes that take part to their rows of B (n, b), or all to one row (b,).
@@ -472,9 +471,10 @@ class Nodes:
             return
         if B.ndim == 2 and not B.is_cuda:  # stacked nodes share their buffers on a CPU
             self._models.supervisor.require_individual_nodes()
-        rows, sizes = self._ledger.list_acting_rows(), self._models.buffer_sizes
-        for k, buffers in zip(rows, self.engine.select_buffers(rows, self.shared_buffers), strict=True):
-            fill_buffers(buffers, sizes, B if B.ndim == 1 else B[k], self.X)
+        if rows := list(self._ledger.list_acting_rows()):
+            messages = B.expand(len(rows), -1) if B.ndim == 1 else B[rows]
+            by_node = self.engine.select_buffers(rows, self.shared_buffers)
+            fill_buffers(by_node, self._models.buffer_sizes, messages, self.X)
 
     def outer_optimizers(self, make: MakeOptimizer, *, server: bool = False) -> Sequence[RowOptimizer]:
         """Additional optimizers, stored like :meth:`rows`: one for each hosted node.

@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -150,9 +150,10 @@ class SetMetrics:
             if together:
                 measured += together
                 continue
-            for load_model in loaders[group]:
-                load_model()
-                measured.append(self.measure_locally(data))
+            with self._model.borrow_rngs():
+                for load_model in loaders[group]:
+                    load_model()
+                    measured.append(self.measure_locally(data))
         return measured
 
     def count_models_per_pass(self, data: Split) -> int:
@@ -347,7 +348,8 @@ class LocalObjective:
         count = self._metrics.find_chunk_sizes(self._train)[0] // max(map(len, shards), default=1)
         network = self._model.nodes.compiled
         if count < 2 or network is None or self._regularizer is not None or not network.accepts(self._train.inputs):
-            return [self(shard) for shard in shards]
+            with self._model.borrow_rngs():
+                return [self(shard) for shard in shards]
         losses = []
         may_draw = bool(list_loss_code(self._task))
         for group in split_range(len(shards), count):
@@ -582,6 +584,10 @@ class EvaluationModel:
                 delattr(module, attribute)
             vars(module).update(self._empty_attributes.get(path, {}))  # such as the length of a cache
 
+    def borrow_rngs(self) -> AbstractContextManager[object]:
+        """A context around many uses of :meth:`drawing`, which then saves numpy.random and random only once."""
+        return self._non_torch_rngs if self._seeds_other_rngs else nullcontext()
+
     @contextmanager
     def drawing(self, piece: int) -> Iterator[None]:
         """A context in which random numbers depend only on the piece of data, not on the evaluation or the process."""
@@ -591,7 +597,7 @@ class EvaluationModel:
             self._streams[piece] = stream, stream.get_state()
         stream, state = self._streams[piece]
         recipe = self.nodes.recipe
-        with self._non_torch_rngs if self._seeds_other_rngs else nullcontext():
+        with self.borrow_rngs():
             if self._seeds_other_rngs:
                 self._non_torch_rngs.seed(stream_key(recipe.seed, None, "evaluation")[0] + piece)
             with recipe.drawing(stream.set_state(state)):

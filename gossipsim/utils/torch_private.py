@@ -426,6 +426,12 @@ def list_written_tensors(operator: Any, args: Sequence[Any], keywords: Mapping[s
     return [leaf for leaf in pytree.tree_leaves(written) if isinstance(leaf, Tensor)]
 
 
+def get_operator_kernel(operator: Any) -> Callable[..., Any]:
+    """The function behind an operator, whose call passes through no Python code."""
+    kernel: Callable[..., Any] = operator._op
+    return kernel
+
+
 def list_python_bindings(operator: Any) -> list[Callable[..., Any]]:
     """The functions with the name of an operator, the fastest first."""
     packet = operator.overloadpacket

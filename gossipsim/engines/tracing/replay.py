@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -11,9 +12,18 @@ import torch
 from torch import Tensor
 
 from gossipsim.engines.tracing.recording import Trace, draws_numbers, find_storages, list_tensors
-from gossipsim.utils.torch_private import copy_all, is_operator, list_python_bindings, list_written_tensors
+from gossipsim.utils.torch_private import (
+    copy_all,
+    get_operator_kernel,
+    is_operator,
+    list_python_bindings,
+    list_written_tensors,
+    pytree,
+)
 
 Call = Callable[[], object]
+
+_COPIES = (torch.ops.aten.clone.default, torch.ops.aten._to_copy.default)
 
 
 class _Step(NamedTuple):
@@ -42,7 +52,7 @@ class BoundTrace:
         self._input_storages = find_storages(inputs)
         self._steps: list[_Step] = []
         values = [*inputs, *trace.values[len(inputs) :]]
-        with replay_mode():
+        with replay_mode(), warnings.catch_warnings(action="ignore"):
             for operation in trace.operations:
                 values[operation.result] = self._add_step(operation.function, *operation.read_arguments(values))
         self.outputs: list[Any] = [values[position] for position in trace.outputs]
@@ -78,11 +88,13 @@ class BoundTrace:
 
         draws = draws_numbers(function)
         if not created:
-            call = _bind_in_place(function, args, keywords)
-        elif isinstance(result, Tensor) and not (written or draws):
-            call = _bind_to_result(function, args, keywords, result)
+            call = partial(get_operator_kernel(function), *args, **keywords)
+        elif function in _COPIES:
+            call = partial(result.copy_, args[0])
+        elif written or draws:  # a trial would repeat its effects
+            call = _bind_with_copy(get_operator_kernel(function), args, keywords, result)
         else:
-            call = partial(_call_and_copy, function, args, keywords, list_tensors(result))
+            call = _bind_to_result(function, args, keywords, result)
         has_effect = draws or result is None or not written.isdisjoint(self._input_storages)
         self._steps.append(_Step(call, reads, written | created, has_effect))
         return result
@@ -109,25 +121,31 @@ def _view_bytes(tensor: Tensor) -> Tensor:
     return tensor.detach().flatten().clone(memory_format=torch.contiguous_format).view(torch.uint8)
 
 
-def _bind_in_place(function: Any, args: Sequence[Any], keywords: Mapping[str, Any]) -> Call:
-    return partial(function, *args, **keywords)
-
-
-def _bind_to_result(function: Any, args: Sequence[Any], keywords: Mapping[str, Any], result: Tensor) -> Call:
+def _bind_to_result(function: Any, args: Sequence[Any], keywords: Mapping[str, Any], result: Any) -> Call:
     """The fastest call that writes the result again. `torch.mul` takes half the time of `aten.mul`."""
-    for candidate in list_python_bindings(function):
-        out = torch.empty_strided(result.shape, result.stride(), dtype=result.dtype)
-        with suppress(TypeError, RuntimeError, IndexError):
-            candidate(*args, **keywords, out=out)
-            # A function of the same name may take its arguments in another sense.
-            if out.stride() == result.stride() and have_same_bits(out, result):
-                return partial(candidate, *args, **keywords, out=result)
-    return partial(_call_and_copy, function, args, keywords, [result])
+    for binding in list_python_bindings(function):
+        for bind in (_bind_with_out, _bind_with_copy):
+            # A function of the same name may take its arguments in another sense, or have no `out`.
+            with suppress(TypeError, RuntimeError, IndexError):
+                trial_result = pytree.tree_map_only(Tensor, _allocate_like, result)
+                bind(binding, args, keywords, trial_result)()
+                pairs = zip(list_tensors(trial_result), list_tensors(result), strict=True)
+                if all(a.stride() == b.stride() and have_same_bits(a, b) for a, b in pairs):
+                    return bind(binding, args, keywords, result)
+    return _bind_with_copy(get_operator_kernel(function), args, keywords, result)
 
 
-def _call_and_copy(function: Any, args: Sequence[Any], keywords: Mapping[str, Any], targets: list[Tensor]) -> None:
-    result = function(*args, **keywords)
+def _allocate_like(tensor: Tensor) -> Tensor:
+    return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype)
+
+
+def _bind_with_out(function: Any, args: Sequence[Any], keywords: Mapping[str, Any], result: Any) -> Call:
+    return partial(function, *args, **keywords, out=result)
+
+
+def _bind_with_copy(function: Any, args: Sequence[Any], keywords: Mapping[str, Any], result: Any) -> Call:
+    compute = partial(function, *args, **keywords)
     if isinstance(result, Tensor):
-        targets[0].copy_(result)
-    else:
-        copy_all(targets, [part for part in result if part is not None])
+        return lambda: result.copy_(compute())
+    targets = list_tensors(result)
+    return lambda: copy_all(targets, [part for part in compute() if part is not None])

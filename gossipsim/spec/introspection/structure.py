@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Hashable
+from operator import attrgetter
 from types import BuiltinFunctionType, FunctionType, ModuleType
 
 import numpy as np
@@ -16,6 +17,8 @@ from gossipsim.spec.introspection.references import list_call_parts, list_defaul
 from gossipsim.utils.torch_private import get_backward_hooks, get_forward_hooks, get_gradient_hooks, get_parameter_slots
 
 _NON_SETTING_ATTRIBUTES = IGNORED_ATTRIBUTES | (vars(nn.Module()).keys() - {"training"})
+
+_IS_TRAINED = attrgetter("requires_grad")
 
 MAX_DEPTH = 4
 """Levels of nested objects that the description of a setting includes."""
@@ -104,6 +107,6 @@ class ModelWatch:
             if name in self._attributes[0]:
                 self._saved[0][name] = self._attributes[0][name]
         try:
-            return self._attributes != self._saved or [p.requires_grad for p in self._parameters] != self._requires_grad
+            return self._attributes != self._saved or list(map(_IS_TRAINED, self._parameters)) != self._requires_grad
         except (RuntimeError, ValueError):  # another tensor or array, which has no truth value
             return True

@@ -21,7 +21,7 @@ from gossipsim.mixing import Mix
 from gossipsim.mixing.messages import Compressed, row_bytes
 from gossipsim.mixing.state import Products
 from gossipsim.nodes import Nodes
-from gossipsim.nodes.buffers import fill_buffers, read_row, view_as_real
+from gossipsim.nodes.buffers import fill_buffers, read_rows, view_as_real
 from gossipsim.strategies.ad_psgd import ADPSGD
 from gossipsim.strategies.push_diging import PushDIGing
 from gossipsim.strategies.push_sum import PushSum
@@ -134,13 +134,13 @@ class BufferAveraging:
         by_node = nodes.engine.select_buffers(range(len(nodes)), list(sizes))
         widths = list(sizes.values())
         B = nodes.X.new_zeros(len(nodes), sum(widths), dtype=dtype)
-        for k, buffers in enumerate(by_node):
-            B[k] = read_row(buffers, widths)
+        if by_node:
+            B.copy_(read_rows(by_node, widths))
         with self._mix.without_clock():  # the round's message has taken their time
             averaged = self._mix_rows(B, products)
         averaged = torch.where(averaged.isfinite(), averaged, B)  # a running minimum starts at infinity
-        for k, buffers in enumerate(by_node):
-            fill_buffers(buffers, widths, averaged[k], nodes.X)
+        if by_node:
+            fill_buffers(by_node, widths, averaged, nodes.X)
 
     def _mix_rows(self, B: torch.Tensor, products: Products | None) -> torch.Tensor:
         """The averaged rows (n, b)."""
