@@ -765,6 +765,7 @@ def _engine_support() -> str:
     from gossipsim.engines import support
 
     engines = {
+        "traces of `loop`": support.TRACED,
         "`closed`": support.CLOSED,
         "`fast` (compiled)": support.COMPILED_LOOP,
         "`fast` (kernels)": support.CONVOLUTIONAL,
@@ -777,7 +778,7 @@ def _engine_support() -> str:
         on_request = [name for name, engine in engines.items() if feature in engine.on_request and name not in always]
         features.setdefault((_join_engines(always) or "none", _join_engines(on_request)), []).append(feature.value)
     rows = [["; ".join(names), *supporters] for supporters, names in features.items()]
-    return _table(["features", "engines besides `loop`", "on request"], rows)
+    return _table(["features", "engines besides the plain `loop`", "on request"], rows)
 
 
 def _join_engines(names: list[str]) -> str:

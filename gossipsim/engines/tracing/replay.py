@@ -87,6 +87,7 @@ class BoundTrace:
             return result
 
         draws = draws_numbers(function)
+        call: Call
         if not created:
             call = partial(get_operator_kernel(function), *args, **keywords)
         elif function in _COPIES:

@@ -154,8 +154,11 @@ def test_a_model_that_a_trace_cannot_repeat_keeps_the_loop(reason, replays):
 
 
 def test_a_trace_with_other_bits_is_never_used(replays, monkeypatch):
+    bind = replay._bind_to_result
+
     def bind_inexactly(function, args, keywords, result):
-        return lambda: result.copy_(function(*args, **keywords) * (1 + 2e-7 * result.is_floating_point()))
+        call = bind(function, args, keywords, result)
+        return (lambda: call().mul_(1 + 2e-7)) if function is torch.ops.aten.mm.default else call
 
     monkeypatch.setattr(replay, "_bind_to_result", bind_inexactly)
     run = train(NETWORKS["cat"])
