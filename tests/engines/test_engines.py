@@ -83,9 +83,8 @@ SCHEDULED = SGD | {
         _config(optimizer=FRANK_WOLFE),
         _config(optimizer=STOCHASTIC_FRANK_WOLFE),
         _config(optimizer="gossipsim.optim.Muon"),
-        _config(optimizer="gossipsim.optim.Scion"),
         _config(model=helpers.spec("gossipsim.models.CNN", dropout=0.5)),
-        _config(optimizer=SGD | {"clip_grad_norm": 0.1}, label_smoothing=0.2),
+        _config(optimizer=SGD | {"clip_grad_norm": 0.1}, augment=["gossipsim.data.Mixup"]),
     ],
     ids=[
         "MLP",
@@ -97,7 +96,6 @@ SCHEDULED = SGD | {
         "Frank-Wolfe",
         "stochastic Frank-Wolfe",
         "Muon",
-        "Scion",
         "CNN",
         "clipping",
     ],
@@ -134,6 +132,16 @@ def test_stacked_nodes_are_refused_with_a_reason(config: dict[str, Any], reason:
 @pytest.mark.parametrize("flags", [{"foreach": True}, {"foreach": False}, {"maximize": True}])
 def test_stacked_nodes_follow_optimizer_flags(name: str, flags: dict[str, bool]) -> None:
     optimizer = {"class": f"torch.optim.{name}", "params": {"lr": 0.05, "weight_decay": 0.1} | flags}
+    _assert_same_steps(optimizer)
+
+
+def test_stacked_scion_takes_the_steps_of_the_loop() -> None:
+    """Whole runs differ more, since it amplifies the rounding of gradients with a low rank by 1e8."""
+    _assert_same_steps("gossipsim.optim.Scion")
+
+
+def _assert_same_steps(optimizer: Any) -> None:
+    """With equal gradients, both engines have equal bits."""
     loop, stacked = (_nodes(_config(optimizer=optimizer, engine=engine)) for engine in ("loop", "stacked"))
     for _ in range(2):
         G = loop.grad()
