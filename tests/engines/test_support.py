@@ -21,6 +21,7 @@ from gossipsim.engines.loop import LoopEngine
 from gossipsim.nodes import NodeConfig, Nodes
 from gossipsim.world import World
 from tests import helpers
+from tests.engines.custom_code import Apply, ClippedWeights, Late, RareDrop, add_noise, change_alias, change_view
 from tests.engines.small import build_nodes, mlp, sgd
 
 IMAGE = (1, 28, 28)
@@ -171,15 +172,6 @@ def test_trial_rejects_a_wrong_step_kernel(loop_only, monkeypatch):
     assert compare_with_loop(loop_only=loop_only)[0].startswith("fast")
 
 
-class Apply(nn.Module):
-    def __init__(self, function):
-        super().__init__()
-        self.function = function
-
-    def forward(self, x):
-        return self.function(x)
-
-
 class Counting(nn.Module):
     calls = 0
 
@@ -198,28 +190,9 @@ class ClippedGradient(torch.autograd.Function):
         return gradient.clamp(-0.05, 0.05)
 
 
-class ClippedWeights(nn.Linear):
-    def forward(self, x):
-        with torch.no_grad():
-            self.weight.clamp_(-0.35, 0.35)
-        return super().forward(x)
-
-
 class ByBatchSize(nn.Module):
     def forward(self, x):
         return x.tanh() if len(x) > 7 else x
-
-
-def change_alias(x):
-    alias = x
-    alias += 1
-    x.clamp_(max=1.5)
-    return x
-
-
-def change_view(x):
-    x.view(-1).clamp_(max=0.5)
-    return x
 
 
 @pytest.mark.slow
@@ -315,23 +288,6 @@ def test_nodes_with_different_layers_run_in_the_loop(settings):
     assert "the models of the nodes differ" in engine
 
 
-class Late(nn.Module):
-    """Applies a function once it has seen more than a number of samples."""
-
-    def __init__(self, function, samples=20):
-        super().__init__()
-        self.function, self.samples = function, samples
-        self.register_buffer("seen", torch.tensor(0))
-
-    def forward(self, x):
-        self.seen += len(x) * self.training
-        return self.function(x) if self.seen > self.samples else x
-
-
-def add_noise(x):
-    return x + torch.randn(x.shape)
-
-
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("layer", "engine"),
@@ -403,12 +359,6 @@ def test_an_augmentation_can_change_the_shape(settings):
     first, last = compare_with_loop(model=pooled, shape=(1, 8, 8), augment=RareCrop(), **settings)
     assert first.startswith("fast")
     assert "the augmentation changes the shape" in last
-
-
-class RareDrop:
-    def with_targets(self, inputs, targets, generator):
-        start = int(torch.rand((), generator=generator) < 0.1)
-        return inputs[start:], targets[start:]
 
 
 def test_an_augmentation_can_drop_samples(monkeypatch):

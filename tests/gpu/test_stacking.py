@@ -15,8 +15,8 @@ from gossipsim.cli.bench.jobs import make_images_spec
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.reading import BatchReader
 from gossipsim.engines.stacked.engine import StackedEngine
+from tests.engines.custom_code import Late, RareDrop
 from tests.engines.small import build_nodes, copy_states, mlp
-from tests.engines.test_support import Late, RareDrop
 from tests.gpu import pretended
 from tests.gpu.runs import BATCH_NORM, GPT, IMAGES, TEXT, start
 from tests.helpers import spec

@@ -13,8 +13,8 @@ from gossipsim.engines.layout import aligned, allocate_padded, is_aligned
 from gossipsim.engines.stacked.tensor import Stacked, unwrap_stacked
 from gossipsim.engines.support import Unstackable
 from gossipsim.models import CNN, ResNet20
+from tests.engines.custom_code import Apply, ClippedWeights, add_noise, change_alias, change_view
 from tests.engines.small import build_nodes, copy_states, mlp
-from tests.engines.test_support import Apply, ClippedWeights, add_noise, change_alias, change_view
 
 IMAGE = (1, 8, 8)
 
@@ -54,6 +54,7 @@ def assert_equal_steps(**options):
     torch.testing.assert_close(*results, rtol=0, atol=1e-10)
 
 
+@pytest.mark.filterwarnings("ignore:There is a performance drop")
 @pytest.mark.parametrize("name", LAYERS)
 def test_stacked_layers_equal_the_loop(name):
     assert_equal_steps(model=lambda: mlp(LAYERS[name]()))
