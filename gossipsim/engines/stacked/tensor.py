@@ -106,7 +106,7 @@ def _prefers_rule(name: str, args: Sequence[Any], options: Mapping[str, Any]) ->
     tensors = [value for value in (*args, *options.values()) if isinstance(value, Tensor)]
     if not args or not all(isinstance(tensor, Stacked) for tensor in tensors):
         return False
-    if name == "conv2d":
+    if name in ("conv2d", "max_pool2d"):
         return bool(args[0].nodes.dim() == 5)
     if name == "batch_norm":
         return len(args) == 3  # that of torch.nn.functional
@@ -235,6 +235,10 @@ def _apply_conv2d(X: Stacked, weight: Stacked, bias: Stacked | None = None, *arg
     return _apply_to_channels(X, lambda images: functional.conv2d(images, *parameters, **options))
 
 
+def _apply_max_pool2d(X: Stacked, *args: Any, **kwargs: Any) -> Stacked:
+    return _apply_to_channels(X, lambda images: functional.max_pool2d(images, *args, **kwargs))
+
+
 def _apply_batch_norm(X: Stacked, *args: Any, **kwargs: Any) -> Stacked:
     statistics = [_join_channels(value) for value in args]
     options = {name: _join_channels(value) for name, value in kwargs.items()}
@@ -249,6 +253,8 @@ def _join_channels(value: Any) -> Any:
 def _apply_to_channels(X: Stacked, function: Callable[[Tensor], Tensor]) -> Stacked:
     """Calls a function on images with the channels of all nodes: (batch, nodes * channels, height, width)."""
     images = X.nodes.transpose(0, 1).flatten(1, 2)
+    if images.dim() == 4 and not images.is_cuda:  # a small CNN takes a third less time, mostly in the pooling
+        images = images.contiguous(memory_format=torch.channels_last)
     return Stacked(torch.unflatten(function(images), 1, (len(X.nodes), -1)).transpose(0, 1))
 
 
@@ -257,6 +263,7 @@ RULES: dict[str, Callable[..., Stacked]] = {
     "contiguous": lambda X, memory_format=None: X,
     "to": _apply_to,
     "conv2d": _apply_conv2d,
+    "max_pool2d": _apply_max_pool2d,
     "batch_norm": _apply_batch_norm,
     "relu": lambda X: Stacked(X.nodes.relu()),
     "add": lambda X, Y: Stacked(X.nodes + Y.nodes),
