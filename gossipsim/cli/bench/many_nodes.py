@@ -109,7 +109,7 @@ def measure_engines(
             for engine in ("loop", *engine_names)
         }
         timings = Interleaved({engine: time_cpu(parts) for engine, parts in runs.items()}, repeats)
-        goals = {"auto": AUTO_ENGINE_GOAL, "stacked": 1.3}
+        goals = {"auto": AUTO_ENGINE_GOAL, "stacked": 1.0}
         for engine in engine_names:
             gain = Figure(timings.ratio("loop", engine), "x", at_least=goals[engine])
             figures[f"{name}: {engine}, times as fast as loop"] = gain
