@@ -4,7 +4,7 @@ The quantity is the one that a view or `selection` asks for, or else `rank_by`, 
 candidates or models never reads test data.
 
 A metric such as `test_accuracy` belongs to the average of all models. If the nodes' final models differ, no node has
-that model, and no byte was counted for it. The nodes' own models then come first.
+that model, and no byte was counted for it. The nodes' own models then come first, in views and in choices.
 
 Each node's own test data leads only if a cell sets `personal`, if all cells are isolated, or if the first figure names
 it. So a baseline without communication does not change the data on which the other cells are ranked.
@@ -61,6 +61,9 @@ Use = Literal["view", "tuning", "model"]
 
 MAX_TERMINAL_METRICS = 4
 """Maximum number of metrics in the terminal, besides the score of the nodes' models and the cost."""
+
+_CHOOSES_RANKED_MODELS = 14
+"""The first revision whose runs are chosen by the models that views rank. Earlier runs keep their winners."""
 
 WIDE_COST_RATIO = 3.0
 """Costs differ widely from this factor on. It is above 2, which tracking pays for its second message."""
@@ -180,7 +183,26 @@ def _choose_for_tuning(cells: Sequence[Cell]) -> str | None:
     metrics = list_recorded_metrics(cells)
     scores = [name for name in metrics if name.startswith("val_") and is_score(name, cells[0].modes)]
     names = [SELECTION_METRICS[0], *scores, *SELECTION_METRICS[1:]]
-    return _find_recorded(names, metrics, of_nodes=PERSONAL_SPREAD in metrics)
+    metric = _find_recorded(names, metrics, of_nodes=PERSONAL_SPREAD in metrics)
+    if metric is None or not metric.startswith("val_") or not _follows_views(cells):
+        return metric
+    runs = [run for cell in cells for run in cell.complete if run.value(metric) is not None]
+    return _choose_models(runs, metric).metric
+
+
+def choose_tiebreak(cell: Cell, metric: str) -> str:
+    """The validation loss that decides between candidates with the same value of a metric."""
+    if PERSONAL_SPREAD in list_recorded_metrics([cell]):
+        return "local_val_loss_mean"
+    if _follows_views([cell]) and (metric.startswith(HELD) or get_node_prefix(metric)):
+        return f"{HELD}val_loss"
+    return "val_loss"
+
+
+def _follows_views(cells: Sequence[Cell]) -> bool:
+    """Whether a choice among these cells scores the models that views rank."""
+    runs = [run for cell in cells for run in cell.complete]
+    return all(run.revision >= _CHOOSES_RANKED_MODELS and not run.own_loop for run in runs)
 
 
 def _choose_for_model(cells: Sequence[Cell]) -> str | None:
@@ -188,6 +210,8 @@ def _choose_for_model(cells: Sequence[Cell]) -> str | None:
     error = choose_lead(cells).metric
     if error is not None and choose_error_race(cells, error):
         return error
+    if _follows_views(cells) and (tuned_by := _choose_for_tuning(cells)) and "val" in tuned_by.split("_"):
+        return tuned_by
     runs = [run for cell in cells for run in cell.runs]
     metrics = list(dict.fromkeys(name for run in runs for name in run.last))
     if len(runs) > 1:  # a choice by test data would bias the score of the chosen run

@@ -470,10 +470,8 @@ class Results:
         with validation data in place of test data.
 
         Args:
-            metric: The metric to rank by. Default: the validation accuracy or loss, or else `train_loss`; test data
-                decide only if you name their metric. The default scores the averaged model, even if tables lead with
-                the nodes' own models. It scores the nodes' own models in all runs if any run sets `personal`, and
-                otherwise only in runs whose nodes never communicate.
+            metric: The metric to rank by. Default, as in tuning: the validation accuracy or loss of the models that
+                tables rank, or else `train_loss`. Test data decide only if you name their metric.
 
         Raises:
             ValueError: if no complete run has the metric, or its direction is unknown.

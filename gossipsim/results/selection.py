@@ -29,14 +29,9 @@ from gossipsim.results.cells import (
     get_ranking_mode,
     has_negative_error,
     list_known_runs,
-    list_recorded_metrics,
 )
-from gossipsim.results.lead import choose_lead
-from gossipsim.results.metrics import (
-    PERSONAL_SPREAD,
-    is_finite,
-    is_number,
-)
+from gossipsim.results.lead import choose_lead, choose_tiebreak
+from gossipsim.results.metrics import is_finite, is_number
 from gossipsim.results.races import Race, choose_error_race, find_cost_race
 from gossipsim.results.rank_by import explain_other_metric, name_without_test_data
 from gossipsim.results.run_metrics import resolve_metric
@@ -415,12 +410,13 @@ def _build_candidate(cell: Cell, tuning: Cell, metric: str | None, targets: Targ
 
 def _rank(candidate: Candidate, tuning: Cell, metric: str | None) -> tuple[int, float, float] | None:
     """A key that is smallest for the best candidate; None if it has no value."""
-    mode = None if metric is None else candidate.cell.mode(metric)
+    if metric is None:
+        return None
+    mode = candidate.cell.mode(metric)
     if mode is None or candidate.validation is None or not is_finite(candidate.validation.mean):
         return None
     mean = float(f"{candidate.validation.mean:.12g}")  # equal means of different accuracies can differ by rounding
-    is_personal = PERSONAL_SPREAD in list_recorded_metrics([tuning])
-    loss, _ = tuning.statistics("local_val_loss_mean" if is_personal else "val_loss")
+    loss, _ = tuning.statistics(choose_tiebreak(tuning, metric))
     if not is_finite(loss):
         loss = math.inf
     return candidate.lost, -mean if mode == "max" else mean, loss

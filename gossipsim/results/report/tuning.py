@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from gossipsim.results import Cell, Results, Run, Selection
 from gossipsim.results.cell_names import CellNames
 from gossipsim.results.cells import format_tuned_value, format_tuned_values, get_metric, label_metric
-from gossipsim.results.metrics import AVERAGED_MODEL
+from gossipsim.results.metrics import AVERAGED_MODEL, NODE_MODELS
 from gossipsim.results.report.labels import join_words
 from gossipsim.results.report.provenance import format_count
 from gossipsim.results.rivals import METHODS
@@ -134,7 +134,9 @@ def _describe_choice(results: Results, *, is_brief: bool) -> str:
 def _describe_rule(cell: Cell, metric: str) -> str:
     """A phrase such as "the lowest final validation loss"."""
     extreme = "highest" if cell.mode(metric) == "max" else "lowest"
-    label = label_metric(metric, [cell]).removesuffix(f", {AVERAGED_MODEL}").replace("val ", "validation ")
+    label = label_metric(metric, [cell]).replace("val ", "validation ")
+    for models in (AVERAGED_MODEL, NODE_MODELS):
+        label = label.replace(f", {models}", f" of the {models}")
     if not get_metric([cell], metric).is_summary:
         label = f"final {label}"
     return f"the {extreme} {label}"

@@ -503,7 +503,8 @@ class Selection(Strict):
         None,
         description="A field of history.jsonl at the end of a run, or the cost of one of the `targets`, such as "
         "rounds_to_val_accuracy_0.9, averaged over seeds. Default: the first of val_accuracy, val_loss, suboptimality, "
-        "train_loss that is recorded.",
+        "train_loss that is recorded. The validation metrics are those of the models that tables rank: the nodes' own "
+        "models, or the server's.",
     )
     seeds: Seeds | None = Field(
         default=None,

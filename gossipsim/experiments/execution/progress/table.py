@@ -20,6 +20,7 @@ from gossipsim.results.files import LABELS
 from gossipsim.results.lead import choose_lead, choose_metric, prefers_own_data
 from gossipsim.results.metrics import AVERAGED_MODEL, PERSONAL_SPREAD, RELATIVE, get_node_prefix, is_error, is_finite
 from gossipsim.results.rank_by import add_targets, list_deciding_names, name_without_test_data
+from gossipsim.results.run_record import REVISION
 from gossipsim.spec.config.names import format_cell_label, shorten_paths
 from gossipsim.spec.config.runs import RunSpec
 from gossipsim.utils.containers import group_by
@@ -267,7 +268,8 @@ def format_final_score(run: Run, rank_by: str | None, scope: MetricScope) -> str
 
 def _list_selecting_metrics(run: Run, rank_by: str | None, scope: MetricScope | None) -> list[str]:
     """The first of these that the candidates record selects."""
-    default = choose_lead([Cell({}, {}, [replace(run, status="complete", rank_by=None)])], use="tuning").metric
+    finished = replace(run, status="complete", rank_by=None, revision=run.revision or REVISION)
+    default = choose_lead([Cell({}, {}, [finished])], use="tuning").metric
     names = [scope.selection if scope else None, name_without_test_data(rank_by or ""), default]
     return [name for name in names if name]
 
