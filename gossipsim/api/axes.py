@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, cast
 from gossipsim.api.calls import Call, Draft
 from gossipsim.experiments.arguments import Grid, to_full_spec
 from gossipsim.spec.config import ConfigError
-from gossipsim.spec.config.choices import Sweep, Tune, find_choices, lift_from_config, lift_from_overrides, unfold
+from gossipsim.spec.config.choices import Sweep, find_choices, lift_from_config, lift_from_overrides, unfold
 from gossipsim.spec.config.json_source import to_json
 from gossipsim.spec.config.models import COMPONENT_ADAPTERS, SECTION_ADAPTERS, list_swept_values
 from gossipsim.spec.config.runs import to_canonical_json
@@ -86,8 +86,7 @@ def write_study(arguments: Mapping[str, Any], call: Call, write: Write, required
 
 def _read_entries(axis: str, value: Any, known: Sequence[str]) -> list[_Entry]:
     if may_sweep := not isinstance(value, Sweep):
-        tunes_batches = axis == "method" and isinstance(value, Mapping) and isinstance(value.get("batch_size"), Tune)
-        entries = [_Entry(axis, axis if tunes_batches else None, {} if value is None else value)]
+        entries = [_Entry(axis, None, {} if value is None else value)]
     elif None in value.names:
         raise ConfigError([f"{axis}: name each entry, as in gs.sweep(first=dict(...), second=dict(...))"])
     else:
@@ -127,7 +126,7 @@ def _write_pair(
     options = {name: value for name, value in given.items() if name not in arguments}
     overrides = {path: value for entry in entries for path, value in (entry.arguments.get("overrides") or {}).items()}
     options |= dict.fromkeys(NAMED_AXES) | {"overrides": {**(call.options["overrides"] or {}), **overrides}}
-    own_call = call.with_options(options, is_method="method" in names)
+    own_call = call.with_options(options)
     try:
         return _Pair(names, title, own_call, write(arguments, own_call), overrides, "model" in method.arguments)
     except ConfigError as error:

@@ -76,7 +76,7 @@ class SharedOptions(TypedDict, total=False):
     Runs:
         problem: A dict of this call's arguments, or a named sweep of such dicts. They override those of the call.
             Methods compete within each problem.
-        method: Likewise. A method may contain :func:`tune`, also for `batch_size`, and is tuned on each problem.
+        method: Likewise. A method may contain :func:`tune`, and is tuned on each problem.
         seeds: Random seeds, such as `range(5)`. Every combination of swept values has one run per seed.
         selection: How the values of :func:`tune` are selected, such as `{"metric": "val_loss", "seeds": [100],
             "widen": 3}`. With "seeds", the candidates run on these tuning seeds, and only the winners run on `seeds`.
@@ -206,21 +206,19 @@ class Call:
         options: The shared options, with their defaults.
         grid: The swept values so far.
         ignored_warnings: The names in `ignore_warnings`.
-        is_method: Whether it is the call for a named method.
         zip_titles: If `zip` has the problems and the methods, those at each of its positions.
     """
 
-    def __init__(self, options: Mapping[str, Any], arguments: Arguments, *, is_method: bool = False) -> None:
+    def __init__(self, options: Mapping[str, Any], arguments: Arguments) -> None:
         self.options: dict[str, Any] = _DEFAULTS | dict(options)
         self.grid = Grid()
         self.ignored_warnings = read_ignored_warnings(self.options["ignore_warnings"])
-        self.is_method = is_method
         self.zip_titles: list[str] = []
         self._arguments = arguments
 
-    def with_options(self, options: Mapping[str, Any], *, is_method: bool) -> Call:
+    def with_options(self, options: Mapping[str, Any]) -> Call:
         """A new call with some other options."""
-        return Call(self.options | dict(options), self._arguments, is_method=is_method)
+        return Call(self.options | dict(options), self._arguments)
 
     def render(self, issue: Issue) -> Issue:
         """An issue in the terms of this call."""

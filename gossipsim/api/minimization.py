@@ -80,7 +80,7 @@ def minimize(
     schedule: Sweepable[ScheduleLike | None] = None,
     steps: Sweepable[int] = _STEPS,
     tol: Sweepable[float | None] = None,
-    batch_size: Sweepable[int | None] = None,
+    batch_size: Sweepable[int | None] | Tune[int | None] = None,
     eval_every: Sweepable[EvaluationInterval] = "auto",
     targets: Mapping[str, float | Sequence[float]] | None = None,
     figures: Sequence[Mapping[str, Any]] | None = None,
@@ -168,7 +168,7 @@ def _write_draft(arguments: dict[str, Any], call: Call) -> Draft:
         for _, choice in find_choices(arguments[name]):
             problem = "be a sweep" if isinstance(choice, Sweep) else "be tuned, as it defines the problem"
             raise ConfigError([f"{name} cannot {problem}; {advise_problems(name)}"])
-    refuse_misplaced_choices(arguments | call.options, is_method=call.is_method)
+    refuse_misplaced_choices(arguments | call.options)
     arguments["nodes"] = _count_nodes(arguments, call)
     config, warnings = _write_config(arguments, _read_problem(arguments, call), call)
     return Draft(config, warnings, _choose_default_steps(call) if arguments["steps"] is _STEPS else None)

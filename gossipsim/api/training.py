@@ -83,7 +83,7 @@ def train(
     schedule_every: Literal["epoch", "step"] | None = None,
     epochs: Sweepable[int] | None = None,
     steps: Sweepable[int] | None = None,
-    batch_size: Sweepable[int | None] = _BATCH_SIZE,
+    batch_size: Sweepable[int | None] | Tune[int | None] = _BATCH_SIZE,
     initial: Sweepable[WeightsLike | None] = None,
     augment: Sweepable[AugmentLike | None] = None,
     label_smoothing: Sweepable[float] | None = None,
@@ -224,7 +224,7 @@ def train(
 
 
 def _write_draft(arguments: dict[str, Any], call: Call) -> Draft:
-    refuse_misplaced_choices(arguments | call.options, is_method=call.is_method)
+    refuse_misplaced_choices(arguments | call.options)
     call.check_counts(arguments["nodes"], arguments.values())
     arguments |= _convert_clients(arguments | _create_data(**{role: arguments[role] for role in _SETS}))
     return Draft(_write_config(arguments, call), list(_warn_about_arguments(arguments, call)))

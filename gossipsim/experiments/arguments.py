@@ -45,8 +45,8 @@ def sweep(*values: Any, **named: Any) -> Sweep[Any]:
 def tune(*values: Any) -> Tune[Any]:
     """Candidate values for a parameter of an optimizer, of its feasible set, or of a strategy.
 
-    It can be `lr` or `step_size`, a keyword of a partial, or one of the params of a spec, at any depth. The option
-    `selection` of :func:`train` and :func:`minimize` sets how the best value is chosen.
+    It can be `lr`, `step_size` or `batch_size`, a keyword of a partial, or one of the params of a spec, at any depth.
+    The option `selection` of :func:`train` and :func:`minimize` sets how the best value is chosen.
 
     The rules of `selection={"widen": k}`:
 
@@ -80,17 +80,15 @@ _LIST_REMEDIES = {
 """Hints for arguments whose list may be meant for a single run, not for a sweep."""
 
 
-def refuse_misplaced_choices(arguments: Mapping[str, object], *, is_method: bool) -> None:
+def refuse_misplaced_choices(arguments: Mapping[str, object]) -> None:
     """Refuses a list of parts, `tune` as a whole argument, and a `sweep` or `tune` inside a built object."""
-    tunable = ("lr", "step_size", "batch_size") if is_method else ("lr", "step_size")
     for argument, passed in arguments.items():
         if isinstance(passed, list) and _is_list_of_parts(argument, passed):
             remedies = _LIST_REMEDIES.get(argument, "") + advise_sweep()
             raise ConfigError([Issue((argument,), f"expected one {argument}, got a list{remedies}")])
         for value, _ in map(split_name, expand_sweep(passed)):
-            if isinstance(value, Tune) and argument not in tunable:
-                remedy = ", or tune it in an entry of method=" * (argument == "batch_size")
-                raise ConfigError([f"{argument}: {ONLY_METHODS_ARE_TUNED}{remedy}"])
+            if isinstance(value, Tune) and argument not in ("lr", "step_size", "batch_size"):
+                raise ConfigError([f"{argument}: {ONLY_METHODS_ARE_TUNED}"])
             if isinstance(value, functools.partial):
                 continue  # after its __dict__ was read, Python no longer merges it into another partial
             for name, part in getattr(value, "__dict__", {}).items():

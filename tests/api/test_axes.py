@@ -186,6 +186,13 @@ def test_a_single_method_may_sweep_while_it_tunes_batches():
     ]
 
 
+def test_a_call_tunes_batches_as_a_method_does():
+    tuned = {"strategy": "DeFW", "batch_size": gs.tune(1, 6)}
+    of_call = gs.minimize(**PROBLEMS["narrow"], **tuned, steps=2)
+    assert [run.tuned_values["batch_size"] for run in of_call.runs] == [1, 6]
+    assert_same_bits(of_call.winners, gs.minimize(**PROBLEMS["narrow"], method=gs.sweep(one=tuned), steps=2).winners)
+
+
 def test_problems_may_have_different_numbers_of_candidates(capsys):
     few, many = (
         PROBLEMS["narrow"] | {"constraint": None, "lr": gs.tune(*rates)} for rates in ([1e-2, 0.1], [1e-3, 1e-2, 0.1])

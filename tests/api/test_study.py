@@ -234,7 +234,10 @@ def test_further_seed_trains_only_the_winner(capsys):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"epochs": gs.tune(1, 2)}, "^epochs: only the params of optimizers and strategies can be tuned"),
+        (
+            {"epochs": gs.tune(1, 2)},
+            "^epochs: only batch_size and the params of optimizers and strategies can be tuned",
+        ),
         ({"schedule": partial(torch.optim.lr_scheduler.StepLR, step_size=gs.tune(1, 2))}, "schedule.tune: only the"),
         ({"overrides": {"optimizer.clip_grad_norm": gs.tune(1, 2)}}, "^optimizer.clip_grad_norm: only the"),
         ({"lr": gs.tune(1, 2), "val": None, "selection": {"metric": "val_loss", "widen": 1}}, "there is no val set"),

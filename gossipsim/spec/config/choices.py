@@ -184,7 +184,7 @@ def lift_from_overrides(overrides: Mapping[str, Any]) -> dict[str, Any]:
             if isinstance(choice, Sweep):
                 setting = setting.removeprefix("grid.")
                 lifted[f"grid.{setting}"] = sweep_to_grid(setting, choice)
-            elif part in ("optimizer", "strategy"):
+            elif part in ("optimizer", "strategy") or setting == "trainer.params.batch_size":
                 lifted[f"{part}.tune.{parameter}"] = list(choice.values)
             else:
                 raise ConfigError([_describe_misplaced(setting, choice)])

@@ -44,7 +44,9 @@ DEFAULT_TOPOLOGY = "gossipsim.network.ring"
 DEFAULT_WEIGHTS = "gossipsim.network.MetropolisHastings"
 ONE_NODE_TOPOLOGY = "gossipsim.network.complete"
 
-ONLY_METHODS_ARE_TUNED = "only the params of optimizers and strategies can be tuned; sweep other settings"
+ONLY_METHODS_ARE_TUNED = (
+    "only batch_size and the params of optimizers and strategies can be tuned; sweep other settings"
+)
 
 _FOLDER_NAME = re.compile(r"[^\s/\\\x00-\x1f\x7f.][^/\\\x00-\x1f\x7f]{0,99}")
 
@@ -117,7 +119,7 @@ Sweep = Annotated[
 
 
 class TunableSpec(Spec):
-    """A spec whose params can be tuned: a strategy, or a spec inside a strategy or an optimizer."""
+    """A spec whose params can be tuned: a strategy, a spec inside a strategy or an optimizer, or the trainer."""
 
     tune: Tuning | None = Field(None, description=_TUNE_HELP)
 
@@ -531,7 +533,10 @@ class Selection(Strict):
 class Experiment(Strict):
     """An experiment of gossipsim."""
 
-    trainer: Spec = Field(Spec.model_validate(DEFAULT_TRAINER), description="Training loop: epochs, batch size, logs.")
+    trainer: TunableSpec = Field(
+        TunableSpec.model_validate(DEFAULT_TRAINER),
+        description="Training loop: epochs, batch size, logs. Only its batch_size can be tuned.",
+    )
     network: NetworkConfig | None = Field(None, description="Default: a single node (ordinary supervised training).")
     strategy: TunableSpec = Field(
         TunableSpec.model_validate(DEFAULT_STRATEGY),
@@ -633,7 +638,7 @@ MODELS_ADAPTER: TypeAdapter[Any] = TypeAdapter(Annotated[list[Spec], Field(min_l
 OPTIMIZERS_ADAPTER: TypeAdapter[Any] = TypeAdapter(Annotated[list[OptimizerSpec], Field(min_length=1)])
 EXPERIMENT_ADAPTER: TypeAdapter[Any] = TypeAdapter(Experiment)
 SECTION_ADAPTERS: dict[str, TypeAdapter[Any]] = {
-    "trainer": SPEC_ADAPTER,
+    "trainer": TypeAdapter(TunableSpec),
     "network": TypeAdapter(NetworkConfig),
     "strategy": TypeAdapter(TunableSpec),
     "partition": SPEC_ADAPTER,

@@ -43,6 +43,7 @@ from gossipsim.spec.config.json_source import JsonSource, to_json
 from gossipsim.spec.config.models import (
     COMPONENT_ADAPTERS,
     EXPERIMENT_ADAPTER,
+    ONLY_METHODS_ARE_TUNED,
     SECTION_ADAPTERS,
     Experiment,
     find_shape_errors,
@@ -618,15 +619,15 @@ class _Planner(_SectionPlanner):
         is_whole = path in (*SECTION_ADAPTERS, *COMPONENT_ADAPTERS)
         return path not in NAMED_AXES and not (is_whole and value is None and path in self.implied)
 
-    def list_trainers(self, trainer: Any, origins: Origins, *, may_tune: bool) -> list[Component]:
-        """The trainer of a cell, or its candidates if a method tunes the batch size."""
+    def list_trainers(self, trainer: Any, origins: Origins) -> list[Component]:
+        """The trainer of a cell, or its candidates if it tunes the batch size."""
         listed = Component.as_listed("trainer", trainer, origins.anchor(("trainer",)))
         listed = replace(listed, assigned=origins.list_assigned("trainer"))
-        if not (may_tune and isinstance(trainer, dict) and "tune" in trainer):
+        if not (isinstance(trainer, dict) and "tune" in trainer):
             return [listed]
         tune = trainer["tune"] or {}
         if not isinstance(tune, dict) or tune.keys() - {"batch_size"}:
-            self.errors.add(origins.anchor(("trainer", "tune")), "of the trainer, a method can tune only batch_size")
+            self.errors.add(origins.anchor(("trainer", "tune")), ONLY_METHODS_ARE_TUNED)
             return []
         return Budget(self.scope, self.errors).expand([listed])
 
@@ -665,7 +666,7 @@ class _Planner(_SectionPlanner):
             names = read_names(choice)
             is_method = "method" in names  # each has its own number of candidates
             strategies = (Budget(self.scope, self.errors) if is_method else strategy_budget).expand([listed])
-            trainers = self.list_trainers(sections["trainer"], origins, may_tune=is_method)
+            trainers = self.list_trainers(sections["trainer"], origins)
             for candidate in trainers:
                 self.check_sections({"trainer": candidate.spec}, candidate.origins)
             self.check_sections({name: sections[name] for name in ("network", "partition")}, origins)

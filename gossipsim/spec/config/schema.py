@@ -39,7 +39,7 @@ _TASK_FILE_SCHEMAS: dict[str, Schema] = {
 }
 _KIND_OF_KEY = {"models": "model", "optimizers": "optimizer"} | {kind: kind for kind in KIND_NAMES}
 _BASE_OF_KIND = {"optimizer": "OptimizerSpec", "schedule": "ScheduleSpec"}
-_BASE_OF_KIND |= dict.fromkeys(("strategy", "constraint", "regularizer"), "TunableSpec")
+_BASE_OF_KIND |= dict.fromkeys(("strategy", "trainer", "constraint", "regularizer"), "TunableSpec")
 _SWEPT_SPEC_PATHS = ("strategy", "partition", "trainer", "network.topology", "network.weights", "network.compression")
 
 

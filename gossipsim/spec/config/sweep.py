@@ -119,9 +119,9 @@ def find_path_problem(dotted: str, other_keys: tuple[str, ...] = ()) -> str | No
         return f"unknown key '{first}'{hint}; allowed: {', '.join(allowed)}"
     if first in other_keys:
         return None
-    if first in ("optimizer", "strategy") and rest[:1] == ("tune",):
+    if first in ("optimizer", *TUNED_SECTIONS) and rest[:1] == ("tune",) and parts != ("trainer", "tune"):
         return None if other_keys else "'tune' lists candidates itself; give the values there"
-    if parts == ("trainer", "tune"):  # only a method may have it, which the checks of the trainer tell
+    if parts == ("trainer", "tune"):  # in a zip, each method can have its own candidates
         return None
     if first == "network" and rest:
         if rest[0] not in _NETWORK_KEYS:
