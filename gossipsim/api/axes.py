@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
 
@@ -39,13 +39,17 @@ class _Entry(NamedTuple):
     def title(self) -> str:
         return self.axis if self.name is None else f"{self.axis} {self.name!r}"
 
+    @property
+    def overrides(self) -> Mapping[str, Any]:
+        return self.arguments.get("overrides") or {}
+
 
 class _Pair(NamedTuple):
     """A problem with a method, and what their call has written.
 
     Attributes:
         names: By axis.
-        overrides: Those of the two entries.
+        entries: The problem and the method.
         has_own_model: Whether the method has set the model.
     """
 
@@ -53,7 +57,7 @@ class _Pair(NamedTuple):
     title: str
     call: Call
     draft: Draft
-    overrides: Mapping[str, Any]
+    entries: Sequence[_Entry]
     has_own_model: bool
 
 
@@ -114,7 +118,7 @@ def _write_pair(
     entries: Sequence[_Entry], arguments: dict[str, Any], call: Call, write: Write, required: Sequence[str]
 ) -> _Pair:
     problem, method = entries
-    first, second = ({**entry.arguments, **(entry.arguments.get("overrides") or {})} for entry in entries)
+    first, second = ({**entry.arguments, **entry.overrides} for entry in entries)
     if shared := [name for name in first if name in second and name != "overrides"]:
         raise ConfigError([f"{shared[0]} is in {problem.title} and in {method.title}; set it in only one of them"])
     given = {**problem.arguments, **method.arguments}
@@ -124,11 +128,12 @@ def _write_pair(
     if missing := [name for name in required if arguments[name] is None]:
         raise TypeError(f"missing {' and '.join(missing)}{f' for {title}' if title else ''}")
     options = {name: value for name, value in given.items() if name not in arguments}
-    overrides = {path: value for entry in entries for path, value in (entry.arguments.get("overrides") or {}).items()}
-    options |= dict.fromkeys(NAMED_AXES) | {"overrides": {**(call.options["overrides"] or {}), **overrides}}
+    options |= dict.fromkeys(NAMED_AXES) | {
+        "overrides": {**(call.options["overrides"] or {}), **problem.overrides, **method.overrides}
+    }
     own_call = call.with_options(options)
     try:
-        return _Pair(names, title, own_call, write(arguments, own_call), overrides, "model" in method.arguments)
+        return _Pair(names, title, own_call, write(arguments, own_call), entries, "model" in method.arguments)
     except ConfigError as error:
         if not title:
             raise
@@ -137,8 +142,11 @@ def _write_pair(
 
 def _zip_pairs(pairs: Sequence[_Pair], call: Call) -> Draft:
     """One configuration. Its zip has the names and the parts of each pair, and its grid the sweeps of the call."""
-    positions = [(pair, parts) for pair in pairs for parts in _list_parts(pair, call)]
-    _check_overrides(positions, call)
+    written = [(pair, parts) for pair in pairs for parts in _list_parts(pair)]
+    _check_entry_overrides(written)
+    positions = [(pair, _apply_overrides(parts, pair, call)) for pair, parts in written]
+    if path := _find_erased_difference(positions, call.options["overrides"] or {}):
+        raise ConfigError([f"overrides: {path}: the entries differ in it; set it in each entry instead"])
     call.grid = _find_common_grid(pairs)
     call.zip_titles = [pair.title for pair, _ in positions]
     _unify_model_names(positions)
@@ -158,7 +166,7 @@ def _zip_pairs(pairs: Sequence[_Pair], call: Call) -> Draft:
     return Draft(config, list(_merge_warnings(pairs)), default_steps)
 
 
-def _list_parts(pair: _Pair, call: Call) -> Iterator[dict[str, Any]]:
+def _list_parts(pair: _Pair) -> Iterator[dict[str, Any]]:
     """The parts of a pair's runs, once for each model, optimizer and strategy that the call sweeps."""
     config = lift_from_config(pair.draft.config)  # the sweeps inside its parts
     pair.call.grid |= config.get("grid", {})
@@ -170,14 +178,16 @@ def _list_parts(pair: _Pair, call: Call) -> Iterator[dict[str, Any]]:
     for model, (strategy, optimizer) in itertools.product(entry["models"], methods):
         parts = {section: config.get(section) for section in SECTION_ADAPTERS}
         parts |= {"task": entry["task"], "model": model, "optimizer": optimizer, "strategy": strategy}
-        yield _apply_overrides(unfold(parts), pair, call)
+        yield unfold(parts)
 
 
 def _apply_overrides(parts: dict[str, Any], pair: _Pair, call: Call) -> dict[str, Any]:
-    if not pair.overrides:
+    problem, method = pair.entries
+    overrides = {**problem.overrides, **method.overrides}
+    if not overrides:
         return parts
     changed: dict[str, Any] = _copy_containers(parts)
-    for path, value in lift_from_overrides(pair.overrides).items():
+    for path, value in lift_from_overrides(overrides).items():
         if path.startswith("grid."):
             pair.call.grid[path.removeprefix("grid.")] = value
             continue
@@ -190,15 +200,30 @@ def _apply_overrides(parts: dict[str, Any], pair: _Pair, call: Call) -> dict[str
     return changed
 
 
-def _check_overrides(positions: Sequence[tuple[_Pair, dict[str, Any]]], call: Call) -> None:
-    """Refuses an override of the call that would erase a difference between the entries."""
+def _check_entry_overrides(positions: Sequence[tuple[_Pair, dict[str, Any]]]) -> None:
+    """Refuses an override of a method that would erase a difference between the problems, and vice versa."""
+    by_entry: dict[str, list[tuple[_Pair, dict[str, Any]]]] = {}
+    entries = {}
+    for pair, parts in positions:
+        for entry in pair.entries:
+            entries[entry.title] = entry
+            by_entry.setdefault(entry.title, []).append((pair, parts))
+    for title, entry in entries.items():
+        if path := _find_erased_difference(by_entry[title], entry.overrides):
+            others = "problems" if entry.axis == "method" else "methods"
+            raise ConfigError([f"overrides: {path}: the {others} differ in it; remove it from them, or from {title}"])
+
+
+def _find_erased_difference(positions: Sequence[tuple[_Pair, dict[str, Any]]], paths: Iterable[str]) -> str | None:
+    """The first of some overridden paths in which the pairs differ."""
     by_pair = group_by(positions, lambda position: position[0].title).values()
-    for path in call.options["overrides"] or {}:
+    for path in paths:
         first_values, *other_values = (
             {to_canonical_json(to_json(get_nested(parts, path), (), [])) for _, parts in of_pair} for of_pair in by_pair
         )
         if any(values != first_values for values in other_values):
-            raise ConfigError([f"overrides: {path}: the entries differ in it; set it in each entry instead"])
+            return path
+    return None
 
 
 def _copy_containers(value: Any) -> Any:

@@ -153,6 +153,21 @@ def test_an_override_of_the_call_cannot_erase_a_difference(path, method):
         gs.minimize(**problem, method=gs.sweep(one=method(1), two=method(2)), overrides={path: 3})
 
 
+@pytest.mark.parametrize(("axis", "other"), [("problem", "method"), ("method", "problem")])
+def test_an_override_of_an_entry_cannot_erase_a_difference(axis, other):
+    lengths = gs.sweep(short={"steps": 2}, long={"steps": 4})
+    fixed = gs.sweep(plain={}, fixed={"overrides": {"trainer.params.steps": 3}})
+    with pytest.raises(gs.ConfigError, match=f"steps: the {axis}s differ in it; .* from {other} 'fixed'"):
+        gs.minimize(**PROBLEMS["narrow"], **{axis: lengths, other: fixed})
+
+
+def test_a_method_may_override_a_default_that_depends_on_the_problem():
+    problems = gs.sweep(**{name: problem | {"constraint": None} for name, problem in PROBLEMS.items()})
+    method = gs.sweep(fixed={"overrides": {"optimizer.params.lr": 0.01}})
+    results = gs.minimize(problem=problems, method=method, steps=2)
+    assert [run.spec["optimizer"]["params"]["lr"] for run in results.runs] == [0.01, 0.01]
+
+
 def test_an_override_passes_if_one_method_replaces_a_sweep_of_the_call():
     methods = gs.sweep(swept={}, fixed={"strategy": "DeFW"})
     options = {"strategy": gs.sweep("DeFW", "DstoFW"), "overrides": {"trainer.params.batch_size": 3}}
