@@ -7,6 +7,7 @@ from functools import partial
 
 import torch
 
+from gossipsim.engines.node import SECRET
 from gossipsim.nodes.hosted import HostedModels
 from gossipsim.nodes.kept import KeptState
 from gossipsim.nodes.stepping import StepLedger
@@ -34,7 +35,8 @@ class StateSaver:
         """The state of each hosted node between two rounds."""
         trees = [state | self._read_node(k) for k, state in enumerate(self._supervisor.engine.node_states())]
         for (purpose, k), stream in self._context.streams.generators.items():
-            trees[k]["streams"][purpose] = stream.get_state()
+            if purpose != SECRET:
+                trees[k]["streams"][purpose] = stream.get_state()
         return trees
 
     def _read_node(self, k: int) -> dict[str, Tree]:
@@ -94,7 +96,8 @@ class StateSaver:
         for name, row in tree["state"].items():
             self._kept.provide_rows(name, len(row), row.dtype)[k] = row
         for purpose, state in tree["streams"].items():
-            self._context.streams.of(purpose, k).set_state(state)
+            if purpose != SECRET:  # whoever has a checkpoint of version 0.8 or earlier knows that stream
+                self._context.streams.of(purpose, k).set_state(state)
         self._context.finiteness.since[k] = tree["not_finite_since"]
         if "origin" in tree:
             self._context.finiteness.origins.load(k, tree["origin"])

@@ -1,4 +1,4 @@
-"""The noise and the batches of a private run do not follow from its seed, and only checkpoints can repeat them."""
+"""The noise and the batches of a private run do not follow from its seed, and no file can repeat them."""
 
 import shutil
 from pathlib import Path
@@ -57,7 +57,7 @@ def test_seeded_noise_is_the_same_on_any_layout():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start", [configure(faults=[{"fault": "raise", "node": 1, "step": 9}]), configure(steps=9)])
-def test_resumed_and_longer_runs_continue_their_streams(start):
+def test_resumed_and_longer_runs_draw_a_new_secret(start):
     stored = train(start)
     shutil.copytree("wf", "copy")
     document = start if stored.status == "failed" else configure()
@@ -66,7 +66,8 @@ def test_resumed_and_longer_runs_continue_their_streams(start):
     assert first.status == second.status == "complete"
     assert first.history[:8] == stored.history[:8]
     assert first.history[-1]["step"] == 20
-    np.testing.assert_array_equal(first.parameters(), second.parameters())
+    assert (first.parameters() != second.parameters()).all()
+    assert first.last["epsilon"] == second.last["epsilon"] == train(configure(), new=True).last["epsilon"]
 
 
 @pytest.mark.slow
