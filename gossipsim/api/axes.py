@@ -202,14 +202,13 @@ def _apply_overrides(parts: dict[str, Any], pair: _Pair, call: Call) -> dict[str
 
 def _check_entry_overrides(positions: Sequence[tuple[_Pair, dict[str, Any]]]) -> None:
     """Refuses an override of a method that would erase a difference between the problems, and vice versa."""
-    by_entry: dict[str, list[tuple[_Pair, dict[str, Any]]]] = {}
-    entries = {}
-    for pair, parts in positions:
-        for entry in pair.entries:
-            entries[entry.title] = entry
-            by_entry.setdefault(entry.title, []).append((pair, parts))
+    entries = {entry.title: entry for pair, _ in positions for entry in pair.entries}
     for title, entry in entries.items():
-        if path := _find_erased_difference(by_entry[title], entry.overrides):
+        own = [(pair, parts) for pair, parts in positions if any(each is entry for each in pair.entries)]
+        # Only written arguments count. A default, such as the rate of `minimize`, may differ with the problem.
+        written = {name for pair, _ in own for each in pair.entries if each is not entry for name in each.arguments}
+        paths = [path for path in entry.overrides if written.intersection(path.split("."))]
+        if path := _find_erased_difference(own, paths):
             others = "problems" if entry.axis == "method" else "methods"
             raise ConfigError([f"overrides: {path}: the {others} differ in it; remove it from them, or from {title}"])
 
