@@ -413,7 +413,8 @@ class Decentralized:
 
         Args:
             mean: True for the averaged model, False for each node's own. None: the averaged model, except with
-                `personal`, `max_age`, `trace`, or nodes that never communicate.
+                `personal`, `max_age`, `trace`, or nodes that never communicate, and except if only some ranks have
+                loaded weights since their last step.
         """
         if self.is_closed:
             return
@@ -453,7 +454,7 @@ class Decentralized:
         if settings.max_age or settings.trace is not None:  # a replay has only one rank's messages
             return None
         try:
-            return self._driver.join(Call.MEAN_MODEL)
+            return self._driver.compute_final_mean()
         except (JobFinished, StoreLost):
             warn_caller([WarningText("missing-rank", f"rank {self.rank} keeps its own model: the others have left")])
             return None

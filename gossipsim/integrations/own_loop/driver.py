@@ -169,6 +169,15 @@ class Driver:
 
     def join(self, call: Call) -> MeanModel | None:
         """See :meth:`Member.join`."""
+        self._prepare_join(call)
+        return self._member.join(call)
+
+    def compute_final_mean(self) -> MeanModel | None:
+        """See :meth:`Member.compute_final_mean`."""
+        self._prepare_join(Call.MEAN_MODEL)
+        return self._member.compute_final_mean()
+
+    def _prepare_join(self, call: Call) -> None:
         action = spell_call(call.name.lower())
         self.require_between_steps(action)
         self.require_training(action)
@@ -178,7 +187,6 @@ class Driver:
             self._report_manual_updates()
         if self._watch is not None:
             self._watch.notice_join()
-        return self._member.join(call)
 
     def load_state(self, state: dict[str, Tree]) -> None:
         """See :meth:`Member.load_state_dict`."""

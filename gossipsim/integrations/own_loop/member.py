@@ -61,6 +61,10 @@ class Call(IntEnum):
     SHOULD_STOP = 7  # with max_age, it knows that a rank has had a signal
 
 
+_CLOSES_AFTER_LOAD = 2
+"""Sent in place of `is_closing` by a rank that has loaded weights since its last step."""
+
+
 class _OthersContinue(Exception):
     """Other ranks train on, while this one waits to start again from loaded weights."""
 
@@ -190,6 +194,8 @@ class Member:
         self._voted_step = 0
         self.is_closing = False
         self.loads = LoadWatch()
+        self._closes_after_load = False
+        self._have_only_some_loaded = False
         self.untrained = UntrainedState(setup.parameters)
         if isinstance(team, ElasticTeam):
             self._recover(None)
@@ -314,6 +320,18 @@ class Member:
             return None
         finally:
             self._call = Call.NONE
+
+    def compute_final_mean(self) -> MeanModel | None:
+        """The model that closing members keep; None for the present one. Collective.
+
+        It is their mean, unless only some have loaded weights since their last step. A mean would spoil these.
+        """
+        row = self.rounds.engine.read_model()
+        self._closes_after_load = self.loads.compare(row) in (Load.SAME, Load.LOADED)
+        # Catching up with the others may overwrite the loaded weights.
+        loaded = MeanModel(row.clone(), {}) if self._closes_after_load else None
+        mean = self.join(Call.MEAN_MODEL)
+        return loaded if self._have_only_some_loaded else mean
 
     def state_dict(self) -> dict[str, Tree]:
         """This rank's state. It shares the tensors of the model and of the optimizer."""
@@ -460,10 +478,12 @@ class Member:
         """Follows the member that is furthest ahead, until all wait at the same point. Returns their calls."""
         with nullcontext() if self._vote is None else self._vote.abstain():
             self._await_arrivals()
-        gathered = self._gather(self._progress.position, self._call, self._idles_now, self.is_closing)
+        closing = _CLOSES_AFTER_LOAD if self._closes_after_load else self.is_closing
+        gathered = self._gather(self._progress.position, self._call, self._idles_now, closing)
         if len({position for position, *_ in gathered}) > 1:
             raise StoreLost("the ranks have taken different numbers of steps, and the job's store does not answer")
         self._are_all_closing = all(is_closing for *_, is_closing in gathered)
+        self._have_only_some_loaded = len({closing == _CLOSES_AFTER_LOAD for *_, closing in gathered}) > 1
         stranded = [call == Call.MEAN_MODEL and idled and not is_closing for _, call, idled, is_closing in gathered]
         if any(stranded) and any(is_closing for *_, is_closing in gathered):
             waiting = spell_call("mean_model")

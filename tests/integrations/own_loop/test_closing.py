@@ -47,6 +47,25 @@ def test_default_is_the_mean_of_parameters_and_buffers():
         np.testing.assert_allclose(models, [own.mean(0)] * 3, atol=1e-6)
 
 
+@pytest.mark.parametrize("strategy", ["LocalThenGossip", "FedAvg"])
+def test_weights_that_only_some_ranks_have_loaded_stay(strategy):
+    def script(rank):
+        results = []
+        for loads in (rank == 0, True):
+            model, _, gossip = start(rank, strategy=strategy)
+            if loads:
+                model.load_state_dict({name: torch.full_like(t, rank + 1) for name, t in model.state_dict().items()})
+            before = flatten(model)
+            gossip.close()
+            results.append([before, flatten(model)])
+        return results
+
+    of_some, of_all = np.array(run_on_ranks(2, script)).swapaxes(0, 1)
+    np.testing.assert_array_equal(of_some[:, 1], of_some[:, 0])
+    assert set(of_all[:, 1].flat) <= {1, 1.5, 2}  # BatchNorm's counter is an integer
+    np.testing.assert_array_equal(of_all[0, 1], of_all[1, 1])
+
+
 @pytest.mark.parametrize(
     "arguments", [{"strategy": "LocalOnly"}, {"personal": ["3.*"]}, {"max_age": 2}, {"trace": "trace"}]
 )
