@@ -5,9 +5,8 @@ Forked ranks are reused for the next run with the same number of ranks.
 
 from __future__ import annotations
 
-import json
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -26,6 +25,12 @@ from gossipsim.experiments.execution.executor import (
     mark_interrupted,
     simulate_run,
 )
+from gossipsim.experiments.execution.forked_errors import (
+    pack_exception,
+    send_warnings,
+    show_warning,
+    unpack_exception,
+)
 from gossipsim.experiments.execution.post_mortem import PostMortem
 from gossipsim.experiments.execution.run_entry import RunEntry
 from gossipsim.mixing.kernel import compile_kernels
@@ -33,7 +38,6 @@ from gossipsim.spec.config import Issue, RunSpec
 from gossipsim.spec.given import is_instance
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.limits import count_cores, limit_to_bound_threads
-from gossipsim.utils.user_code import join_frames
 from gossipsim.world.failure import Failure
 from gossipsim.world.gpus import can_fork, is_gpu, list_gpus, require_gpus, resolve_device
 from gossipsim.world.launcher import Emit, Ranks, wait_for_ranks
@@ -220,6 +224,7 @@ class _RankGroup:
     asked_to_stop: bool = False
     stopping: bool = False
     exceptions: dict[int | None, dict[str, Any]] = field(default_factory=dict)  # by rank
+    shown_warnings: list[dict[str, Any]] = field(default_factory=list)
 
     def forward_messages(self, observer: Observer) -> bool:
         """Forwards the messages of the ranks. Returns whether their run is still in progress."""
@@ -228,6 +233,10 @@ class _RankGroup:
                 self.status = message["status"]
             elif "stopping" in message:
                 self.stopping = True
+            elif "python_warning" in message:
+                if message not in self.shown_warnings:  # each rank sends it
+                    self.shown_warnings.append(message)
+                    show_warning(message["python_warning"])
             elif "exception" in message:
                 self.exceptions[message["rank"]] = message["exception"]
             else:
@@ -332,7 +341,8 @@ class _RankPool:
         """Executed by each rank: the run at `index` of the entries."""
         entry = self._entries[index]
         try:
-            status = simulate_run(entry.run, entry.directory, transport, emit)
+            with send_warnings(emit):
+                status = simulate_run(entry.run, entry.directory, transport, emit)
         except Exception as error:
             if self._raises:
                 emit({"exception": pack_exception(error), "rank": transport.rank})
@@ -372,54 +382,3 @@ def _run_in_process(
         raise
     else:
         end_run(entry, observer, status)
-
-
-# An exception travels from a forked rank to this process as JSON, like all messages.
-
-
-def pack_exception(error: BaseException) -> dict[str, Any]:
-    """The classes of an exception, and its arguments and attributes as far as they are JSON values."""
-    return {
-        "classes": [_identify_class(cls) for cls in type(error).__mro__],
-        "args": error.args if _is_json(error.args) else None,
-        "attributes": {name: value for name, value in vars(error).items() if _is_json(value)},
-    }
-
-
-def unpack_exception(packed: dict[str, Any] | None, failure: Failure) -> BaseException:
-    """A copy of the exception of a failure, with the user's frames as a note. A RuntimeError if there was none."""
-    error = RuntimeError(failure.message) if packed is None else _rebuild_exception(packed, failure.message)
-    error.add_note(join_frames(f"It was raised in another process ({failure.where()}).", failure.details))
-    return error
-
-
-def _rebuild_exception(packed: dict[str, Any], message: str) -> BaseException:
-    """An exception of the same class or, if only the rank has imported that, of its nearest base class."""
-    known = {_identify_class(cls): cls for cls in _iter_subclasses(BaseException)}
-    cls = next(known[name] for name in packed["classes"] if name in known)
-    args = [message.removeprefix(f"{cls.__name__}: ")] if packed["args"] is None else packed["args"]
-    try:
-        error = cls.__new__(cls, *args)  # its constructor may not take its own `args`
-        vars(error).update(packed["attributes"])
-        is_readable = bool(str(error)) or not args
-    except Exception:  # it needs values that are not JSON
-        is_readable = False
-    return error if is_readable else RuntimeError(message)
-
-
-def _identify_class(cls: type) -> str:
-    return f"{cls.__qualname__} {id(cls)}"  # a fork keeps the addresses, and local classes have no path
-
-
-def _iter_subclasses(cls: type[BaseException]) -> Iterator[type[BaseException]]:
-    yield cls
-    for subclass in cls.__subclasses__():
-        yield from _iter_subclasses(subclass)
-
-
-def _is_json(value: object) -> bool:
-    try:
-        json.dumps(value)
-    except (TypeError, ValueError):
-        return False
-    return True
