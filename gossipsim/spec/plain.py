@@ -16,6 +16,18 @@ _KEPT_TYPES = (str, bytes, bytearray, memoryview, range, deque, list, tuple, dic
 _MAX_DEPTH = 20  # deeper values may be cyclic
 
 
+class Choices:
+    """Several values for one setting: the base of `Sweep` and `Tune`."""
+
+
+def refuse_choices(owner: str, arguments: Mapping[str, object]) -> None:
+    """Raises ValueError if an argument of a class or function is a sweep, or has candidates."""
+    for name, value in arguments.items():
+        if isinstance(value, Choices):
+            remedy = f"pass functools.partial({owner}, {name}=gs.{value!r})"
+            raise ValueError(f"{owner} takes one value of {name}; {remedy}") from None
+
+
 def to_plain(value: Any, depth: int = 0) -> Any:
     """A value in which all sequences and mappings of settings are lists and dicts; the value itself if they are.
 

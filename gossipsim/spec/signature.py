@@ -22,7 +22,7 @@ from gossipsim.spec.annotations import (
     is_limited,
 )
 from gossipsim.spec.locate import LocateError, locate, locate_or_none
-from gossipsim.spec.plain import to_plain, to_python_numbers
+from gossipsim.spec.plain import refuse_choices, to_plain, to_python_numbers
 from gossipsim.spec.short_names import describe_unknown_name, expand_param_name, find_builtin_paths, list_expected_kinds
 from gossipsim.spec.trust import has_prefix, iter_defining_paths
 from gossipsim.utils.signatures import get_signature
@@ -419,8 +419,13 @@ def checked(target: F) -> F:
     @functools.wraps(target)
     def check_and_call(*args: Any, **kwargs: Any) -> Any:
         names, _ = limits()
-        positional = (*map(check, names, args), *args[len(names) :])
-        return target(*positional, **{name: check(name, value) for name, value in kwargs.items()})
+        try:
+            positional = (*map(check, names, args), *args[len(names) :])
+            return target(*positional, **{name: check(name, value) for name, value in kwargs.items()})
+        except (TypeError, ValueError):
+            owner = type(args[0]).__name__ if names[:1] == ["self"] else target.__name__
+            refuse_choices(owner, dict(zip(names, args, strict=False)) | kwargs)
+            raise
 
     return cast(F, check_and_call)
 

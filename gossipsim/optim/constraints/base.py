@@ -25,7 +25,7 @@ from typing import Any, ClassVar, Self
 import torch
 from torch import Tensor, nn
 
-from gossipsim.spec.plain import to_python_numbers
+from gossipsim.spec.plain import refuse_choices, to_python_numbers
 
 _AUTO_RADIUS = re.compile(r"auto\*(\d+\.?\d*(?:[eE][+-]?\d+)?|\.\d+(?:[eE][+-]?\d+)?)")
 
@@ -212,6 +212,7 @@ class Scaled(ConstraintSet):
     radius: Radius
 
     def __post_init__(self) -> None:
+        refuse_choices(type(self).__name__, vars(self))
         object.__setattr__(self, "radius", to_python_numbers(self.radius))
         check_radius(self.radius)
 
@@ -382,6 +383,7 @@ def freeze_entries(constraint: object, field: str, *, unbounded: float | None = 
         ValueError: If the field is neither a finite number nor nested lists of finite numbers.
     """
     argument = getattr(constraint, field)
+    refuse_choices(type(constraint).__name__, {field: argument})
     try:
         if isinstance(argument, str):
             raise TypeError

@@ -15,6 +15,7 @@ from gossipsim.spec.config.names import format_candidate_name, format_spec, form
 from gossipsim.spec.config.origins import ConfigError
 from gossipsim.spec.config.sweep import is_spec_path, join_path
 from gossipsim.spec.given import object_to_spec
+from gossipsim.spec.plain import Choices
 from gossipsim.utils.text import Path, format_dotted_path
 
 T_co = TypeVar("T_co", covariant=True)
@@ -23,7 +24,7 @@ _REMOVED = object()
 
 
 @dataclass(frozen=True)
-class Sweep(Generic[T_co]):
+class Sweep(Choices, Generic[T_co]):
     """Several values for one setting, created by :func:`gossipsim.sweep`."""
 
     values: tuple[T_co, ...]
@@ -35,7 +36,7 @@ class Sweep(Generic[T_co]):
 
 
 @dataclass(frozen=True)
-class Tune(Generic[T_co]):
+class Tune(Choices, Generic[T_co]):
     """The candidate values of one parameter, created by :func:`gossipsim.tune`."""
 
     values: tuple[T_co, ...]
