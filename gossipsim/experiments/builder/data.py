@@ -277,6 +277,11 @@ def partition_train_set(
     """The shards that a partition makes of the training set of a task, and whether it has read the labels."""
     inputs, labels = task.train.tensors
     groups = get_groups(task)
+    if groups is None and needs_groups(partition) and type(task) is DatasetTask:
+        raise ValueError(
+            "the samples have no groups; divide them yourself, and pass gs.per_node({name: samples, ...}), such as "
+            "gs.per_node(dict(list(frame.groupby(column)))) for a DataFrame"
+        )
     if groups is None and needs_groups(partition):
         raise ValueError(
             f"{type(task).__name__} has no groups: give it an attribute `groups` with a number or string for each "

@@ -30,6 +30,7 @@ from gossipsim.trainers.algorithm import Algorithm
 from gossipsim.trainers.algorithm.link_checks import claims_server, may_have_server
 from gossipsim.trainers.background_records import MonitoringPlan
 from gossipsim.utils.launchers import find_launcher, is_under_torchrun
+from gossipsim.utils.signatures import get_signature
 from gossipsim.world.collectives import blocks
 
 
@@ -150,8 +151,10 @@ def _describe_charged_mean(objects: RunObjects) -> str | None:
         charged = "passes all models through the link of one server"
     else:
         charged = "sends each node's row to all other nodes"
-    name = type(algorithm.strategy).__name__
-    return f'in simulated time, {name} {charged}; collective="direct" gives the cost under torchrun'
+    note = f"in simulated time, {type(algorithm.strategy).__name__} {charged}"
+    if "collective" in get_signature(type(algorithm.strategy)).parameters:
+        return f'{note}; collective="direct" gives the cost under torchrun'
+    return note
 
 
 def describe_monitoring(objects: RunObjects, facts: Facts) -> str | None:

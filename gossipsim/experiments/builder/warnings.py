@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -21,7 +22,7 @@ from gossipsim.strategies import AllReduce, Claims, PowerSGD, convergence_rate, 
 from gossipsim.tasks.signatures import warn_vocabularies
 from gossipsim.trainers.algorithm import Algorithm
 from gossipsim.trainers.algorithm.checks import warn_algorithm, warn_no_exchange
-from gossipsim.trainers.algorithm.rules import warn_without_effect
+from gossipsim.trainers.algorithm.rules import OPTIMIZER_OPTIONS, warn_without_effect
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import spell_entry
@@ -44,7 +45,10 @@ def warn_cell(run: RunSpec, algorithm: Algorithm, facts: Facts) -> Iterator[Issu
             )
     settings = facts.settings | list_written_settings(run, algorithm, facts)
     is_swept = any(path.startswith("strategy") for path in run.cell)
-    yield from warn_without_effect(algorithm, facts.optimizer, settings, has_other_strategies=is_swept)
+    defaults = getattr(run.optimizer["class"], "defaults", ())  # the user has not set these
+    written = replace(facts.optimizer, options=tuple(name for name in facts.optimizer.options if name not in defaults))
+    used = settings if written.options else settings - {OPTIMIZER_OPTIONS}
+    yield from warn_without_effect(algorithm, written, used, has_other_strategies=is_swept)
     yield from warn_algorithm(algorithm, facts.optimizer, settings, is_homogeneous=has_alike_gradients(facts))
     if isinstance(algorithm.strategy, AllReduce | PowerSGD) and facts.config.init != "same" and algorithm.nodes > 1:
         yield Issue.at(
