@@ -255,32 +255,35 @@ class Run:
             rows: NDArray[Any] = archive["params"]
         return rows
 
-    def model(self, node: int | None = None, *, best: bool = False) -> Any:
+    def model(self, node: int | str | None = None, *, best: bool = False) -> Any:
         """The trained model, a ``torch.nn.Module`` in evaluation mode: the mean of online nodes, or one node's model.
 
         Imports the class of the model, builds it as for the run, and loads the stored parameters. A strategy's
-        `server_model` replaces the mean. With `personal`, or if nodes never communicate, no node has the mean, and a
-        warning says so. The model of a `TableTask` with `standardize` takes standardized rows.
+        `server_model` replaces the mean. With `personal`, no node has the mean, and a warning says so. Nodes that
+        never communicate have only their own models. The model of a `TableTask` with `standardize` takes
+        standardized rows.
 
         Args:
+            node: The number of a node, or the name of its client.
             best: The model of the best evaluation instead of the last one. Needs `keep_best` or `patience`. The best
                 models of single nodes are available with a `server_model`, `personal` or absences, or if nodes never
                 communicate.
 
         Raises:
             FileNotFoundError: if the run has no result, or comes from the user's own loop.
-            ValueError: for a node that does not exist, or if the model cannot be built here or has changed.
+            ValueError: for a node that is missing or does not exist, or if the model cannot be built or has changed.
         """
         return import_module(_TRAINED_MODELS).load_trained_model(self, node, best)
 
     def export(
-        self, folder: str | PathLike[str], node: int | None = None, *, merged: bool = False, best: bool = False
+        self, folder: str | PathLike[str], node: int | str | None = None, *, merged: bool = False, best: bool = False
     ) -> Path:
         """Writes the :meth:`model` to a new folder, with its tokenizer and label names, and returns that folder.
 
         A peft model is saved as an adapter, and a transformers or timm model in its library's format. Other models
         become a state dict in model.safetensors. The adapters of :class:`gossipsim.models.LoRA` are always merged.
-        For a standardized table, standardization.json has the `columns`, `shift` and `scale`.
+        For a standardized table, standardization.json has the `columns`, `shift` and `scale`. For an adapter,
+        token_ids.json has the token IDs that the run has set on the base model.
 
         Args:
             merged: Merge the peft adapters into the base weights, and write the whole model.

@@ -505,12 +505,12 @@ class Results:
             raise ValueError(f"no complete run has {name!r}; there are {', '.join(self.metrics)}")
         return _select_best(get_metric(cells, name), values)
 
-    def model(self, metric: str | None = None, *, best: bool = False) -> Any:
-        """The trained model of the :meth:`best` run, the mean over its nodes; see :meth:`Run.model`."""
-        return self.best(metric).model(best=best)
+    def model(self, metric: str | None = None, *, node: int | str | None = None, best: bool = False) -> Any:
+        """The trained model of the :meth:`best` run: the mean over its nodes, or one node's; see :meth:`Run.model`."""
+        return self.best(metric).model(node, best=best)
 
     def export(
-        self, folder: str | PathLike[str], node: int | None = None, *, merged: bool = False, best: bool = False
+        self, folder: str | PathLike[str], node: int | str | None = None, *, merged: bool = False, best: bool = False
     ) -> Path:
         """Writes the trained model of the :meth:`best` run to a new folder; see :meth:`Run.export`."""
         return self.best().export(folder, node, merged=merged, best=best)

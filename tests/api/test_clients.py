@@ -88,3 +88,39 @@ def test_each_node_may_have_its_own_initial_weights(processes, tmp_path):
     assert torch.equal(results.runs[0].model(2).bias, torch.as_tensor(results.runs[0].parameters()[2, -3:]))
     with pytest.raises(ConfigError, match="initial: expected one entry for each of the 4 nodes, got 3"):
         gs.train(build(), (X, Y), initial=initial, nodes=4)
+
+
+NAMED = {name: (X[list(shard)], Y[list(shard)]) for name, shard in zip(("west", "south", "east"), SHARDS, strict=True)}
+
+
+def test_a_client_has_a_model_by_name_and_isolated_clients_have_no_average(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    options = {"steps": 1, "batch_size": None, "optimizer": "SGD", "lr": 0.5, "ignore_warnings": ["personal-models"]}
+    results = gs.train(build(), gs.per_node(NAMED), strategy="LocalOnly", **options)
+    plain = build()
+    inputs, labels = NAMED["south"]
+    cross_entropy(plain(inputs), labels).backward()
+    torch.testing.assert_close(results.model(node="south").weight, plain.weight - 0.5 * plain.weight.grad)
+    with pytest.raises(ValueError, match=r"did you mean 'south'.*west, south, east"):
+        results.model(node="soth")
+    with pytest.raises(ValueError, match=r"never communicate.*model\(node=0\)"):
+        results.model()
+
+
+def test_attackers_may_be_named(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def train(node):
+        overrides = {"network.byzantine": {"nodes": [node], "attack": "sign_flip"}}
+        return gs.train(build(), gs.per_node(NAMED), overrides=overrides, **ONE_STEP).runs[0]
+
+    by_name, by_number = train("east"), train(2)
+    assert by_name.key == by_number.key
+    np.testing.assert_array_equal(by_name.parameters(), by_number.parameters())
+    with pytest.raises(ConfigError, match="no node is named 'north'"):
+        train("north")
+
+
+def test_samples_without_groups_point_to_per_node():
+    with pytest.raises(ConfigError, match=r"no groups.*gs\.per_node"):
+        gs.train(build(), (X, Y), nodes=3, partition="ByGroup", steps=1)

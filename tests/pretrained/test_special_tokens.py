@@ -140,6 +140,24 @@ def test_trained_and_exported_classifiers_have_the_padding_token(tmp_path: Path,
         assert measure_one_by_one(model, encoded)[0] == pytest.approx(run.last["test_loss"], abs=1e-5)
 
 
+@pytest.mark.slow
+def test_an_exported_adapter_has_the_padding_token(tmp_path: Path, monkeypatch: Any) -> None:
+    import peft
+    import transformers
+
+    monkeypatch.chdir(tmp_path)
+    build_gpt().save_pretrained("base")
+    samples, tokenizer = draw_labeled_texts(), build_tokenizer()
+    base = transformers.AutoModelForSequenceClassification.from_pretrained("base", num_labels=3)
+    model = peft.get_peft_model(base, peft.LoraConfig(task_type="SEQ_CLS", r=2, fan_in_fan_out=True))
+    options = {"tokenizer": tokenizer, "nodes": 1, "steps": 1, "batch_size": 4, "max_length": 16}
+    folder = gs.train(model, samples, **options).export("exported")
+    token_ids = json.loads((folder / "token_ids.json").read_text())
+    assert token_ids == {"pad_token_id": tokenizer.pad_token_id}
+    exported = peft.AutoPeftModelForSequenceClassification.from_pretrained(folder, num_labels=3, **token_ids)
+    assert exported(input_ids=torch.ones(2, 4, dtype=torch.long)).logits.shape == (2, 3)
+
+
 CHATML = (
     "{% for m in messages %}<|im_start|>{{ m.role + '\\n' }}"
     + MARKED.replace("TURN", "{{ m.content + '<|im_end|>\\n' }}")

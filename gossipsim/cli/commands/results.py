@@ -220,7 +220,7 @@ def export(
         str | None,
         typer.Option("--run", help="Labels of the run whose model is exported, e.g. 'ring seed_1'."),
     ] = None,
-    node: Annotated[int | None, typer.Option(min=0, help="Export this node's own model instead of the mean.")] = None,
+    node: Annotated[str | None, typer.Option(help="Export this node's own model: a number or a client's name.")] = None,
     merged: Annotated[bool, typer.Option("--merged", help="Merge the adapters into the base model.")] = False,
     best: Annotated[bool, typer.Option("--best", help="Export the model of the best evaluation (keep_best).")] = False,
     with_code: Annotated[
@@ -270,10 +270,19 @@ def export(
                 reason = f"by {metric}"
             typer.echo(f"run: {selected.directory}")
             typer.echo(make_printable(f"chosen {reason}"))
-            written = selected.export(folder, node, merged=merged, best=best)
+            written = selected.export(folder, _read_node(node, selected), merged=merged, best=best)
             typer.echo(f"{'adapter' if (written / 'adapter_config.json').exists() else 'model'}: {written}")
             if note := _describe_other_leader(results, selected, directory):
                 typer.echo(make_printable(note))
+
+
+def _read_node(text: str | None, run: Run) -> int | str | None:
+    """The value of --node. Digits are the number of a node, unless they fit only the name of a client."""
+    if text is None or not text.isdecimal():
+        return text
+    if text in run.summary.get("node_names", ()) and int(text) >= run.summary["nodes"]:
+        return text
+    return int(text)
 
 
 def _describe_other_leader(results: Results, exported: Run, directory: Path) -> str:

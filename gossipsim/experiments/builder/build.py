@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property, partial
 from operator import attrgetter
@@ -134,12 +134,16 @@ def _warn_clients(objects: RunObjects) -> Iterator[Issue]:
         )
 
 
+def name_nodes(objects: RunObjects, data_fields: Mapping[str, Any]) -> list[str]:
+    """The names of the nodes: of their clients, their groups or their sites. `data_fields` is from `describe_data`."""
+    clients = list_node_names(objects.run, objects.data.task, objects.data.partition)
+    return list(clients or data_fields.get("node_names") or objects.alignment.names)
+
+
 def _describe_run(objects: RunObjects, facts: Facts) -> dict[str, Any]:
     description = describe_data(objects.data)
-    if names := list_node_names(objects.run, objects.data.task, objects.data.partition):
+    if names := name_nodes(objects, description):
         description["node_names"] = names
-    elif objects.alignment.names:
-        description.setdefault("node_names", list(objects.alignment.names))
     if objects.data.assumes_label_skew():
         description["assumes_label_skew"] = True
     description |= objects.algorithm.describe_network()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Sequence
 from typing import Any
 
 from gossipsim.data.assigned import ByColumn, FromFile
@@ -10,12 +11,14 @@ from gossipsim.data.owner_files import peek_partition
 from gossipsim.data.problem import Problem
 from gossipsim.spec.build import iter_specs
 from gossipsim.spec.config import RunSpec
+from gossipsim.spec.config.origins import abbreviate_names
 from gossipsim.spec.introspection.identity import have_same_identity
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.tasks.least_squares import LeastSquares
 from gossipsim.tasks.markov_text import MarkovTextTask
 from gossipsim.tasks.matrix_completion import MatrixCompletionTask
 from gossipsim.tasks.node_files import is_per_node_path
+from gossipsim.utils.text import did_you_mean
 from gossipsim.world.hosting import PLACEHOLDER
 
 LISTED_CLIENTS = "listed_clients"
@@ -38,6 +41,15 @@ def list_client_names(task: Any, partition: Any) -> list[str]:
     if isinstance(partition, FromFile) and not Problem(task).node_names:
         return list(peek_partition(partition.path).names)
     return list(map(str, Problem(task).node_names or _find_listed_clients(partition) or ()))
+
+
+def find_node(name: str, names: Sequence[str]) -> int:
+    """The node of a client. Raises ValueError for an unknown name."""
+    if name in names:
+        return names.index(name)
+    if not names:
+        raise ValueError(f"no node is named {name!r}: the nodes of this run have only numbers")
+    raise ValueError(f"no node is named {name!r}{did_you_mean(name, names)}; there are {abbreviate_names(names)}")
 
 
 def has_data_per_node(task: Any, partition: Any) -> bool:

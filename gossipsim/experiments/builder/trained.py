@@ -19,6 +19,7 @@ from torch import nn
 from gossipsim.engines.layout import RowLayout, have_same_values, restore_buffers
 from gossipsim.engines.node import FrozenBase, restore_attributes
 from gossipsim.experiments.builder.cache import clear_caches
+from gossipsim.experiments.builder.clients import find_node
 from gossipsim.experiments.builder.inputs import find_model_change
 from gossipsim.experiments.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer
 from gossipsim.experiments.builder.model_source import find_model_source
@@ -37,6 +38,7 @@ from gossipsim.results.archive import is_from_archive
 from gossipsim.results.cells import find_parameters
 from gossipsim.results.files import RUN_RECORD, read_json, run_to_experiment, write_json
 from gossipsim.results.metrics import PERSONAL_SPREAD
+from gossipsim.results.recorded_run import is_isolated
 from gossipsim.results.run_record import RunRecord, read_inputs
 from gossipsim.spec.build import BuildError, build, is_spec
 from gossipsim.spec.caller import undo_import_effects, warn_caller
@@ -77,6 +79,9 @@ _STORES_ALL_BUFFERS = 12
 LABELS_FILE = "labels.json"
 """The names of the classes, in the order of the outputs."""
 
+TOKEN_IDS_FILE = "token_ids.json"
+"""The token IDs that a run has set on the base of an adapter. A config.json would make it pass for a whole model."""
+
 STANDARDIZATION_FILE = "standardization.json"
 """The columns, shifts and scales of a standardized table."""
 
@@ -94,7 +99,7 @@ def keep_hostings(runs: Iterable[RunSpec]) -> None:
     _hostings.update({run.key: run.hosting for run in runs})
 
 
-def load_trained_model(run: Run, node: int | None, best: bool = False, *, for_export: bool = False) -> nn.Module:
+def load_trained_model(run: Run, node: int | str | None, best: bool = False, *, for_export: bool = False) -> nn.Module:
     """See :meth:`gossipsim.results.Run.model`."""
     if is_from_archive(run.directory):
         raise FileNotFoundError("an archive has no parameters; load the folder of the experiment, or train it again")
@@ -102,6 +107,8 @@ def load_trained_model(run: Run, node: int | None, best: bool = False, *, for_ex
     has_nodes = keeps_nodes(run.spec["trainer"])
     if node is not None and not has_nodes:
         raise ValueError(f"node {node}: this run has stored only the averaged model, because keep_nodes is false")
+    if isinstance(node, str):
+        node = find_node(node, run.summary.get("node_names", ()))
     if node is not None and not 0 <= node < run.summary["nodes"]:
         raise ValueError(f"node {node}: the run has the nodes 0 to {run.summary['nodes'] - 1}")
     with np.load(path, allow_pickle=False) as stored:
@@ -110,7 +117,7 @@ def load_trained_model(run: Run, node: int | None, best: bool = False, *, for_ex
         names = [name for name in stored if name.startswith(prefixes)]
         arrays = {name.removeprefix(prefix): stored[name] for name in names}
     if node is None:
-        _warn_about_mean(run, has_nodes=has_nodes)
+        _check_mean(run, has_nodes=has_nodes)
         node = 0 if prefix or not has_nodes else None  # a single model is stored as one row
     with rebuilding(run):
         if not for_export and _find_standardized_table(run) is not None:
@@ -131,12 +138,16 @@ def _choose_prefix(names: list[str], node: int | None, *, best: bool) -> str:
     return prefix
 
 
-def _warn_about_mean(run: Run, *, has_nodes: bool) -> None:
-    """Warns if the averaged model has personal parameters, whose average fits no node."""
+def _check_mean(run: Run, *, has_nodes: bool) -> None:
+    """Refuses an average of unrelated models, unless nothing else was stored. Warns if no node has the average."""
     if PERSONAL_SPREAD not in run.last or run.summary["nodes"] == 1:
         return
-    cause = "personal parameters" if "personal" in run.summary else "nodes that never communicate"
-    remedy = "pass a node, as in run.model(0)" if has_nodes else "keep_nodes=True stores the nodes' own models"
+    remedy = "keep_nodes=True stores the nodes' own models"
+    if has_nodes:
+        remedy = "pass a node, as in model(node=0), export(folder, node=0) or --node 0"
+    if is_isolated(run) and has_nodes:
+        raise ValueError(f"the nodes never communicate, so their models are unrelated and have no average; {remedy}")
+    cause = "nodes that never communicate" if is_isolated(run) else "personal parameters"
     warn_caller([WarningText("personal-models", f"no node has this model: it is an average over {cause}; {remedy}")])
 
 
@@ -332,7 +343,7 @@ def _pin_revisions(value: Any, origins: list[dict[str, Any]]) -> Any:
 # The model in the format of its library
 
 
-def export_model(run: Run, folder: str | PathLike[str], node: int | None, merged: bool, best: bool) -> Path:
+def export_model(run: Run, folder: str | PathLike[str], node: int | str | None, merged: bool, best: bool) -> Path:
     """See :meth:`gossipsim.results.Run.export`."""
     path = Path(folder).expanduser()
     if path.exists() and (not path.is_dir() or any(path.iterdir())):
@@ -350,6 +361,8 @@ def export_model(run: Run, folder: str | PathLike[str], node: int | None, merged
             omitted = _omit_unexportable(model)
         path.mkdir(parents=True, exist_ok=True)
         _save_model(model, path, labels)
+        if is_peft_model(model) and "special_tokens" in run.summary:
+            write_json(path / TOKEN_IDS_FILE, run.summary["special_tokens"])
         if tokenizer is not None:
             tokenizer.save_pretrained(path)
         _export_standardization(run, path / STANDARDIZATION_FILE)

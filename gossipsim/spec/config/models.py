@@ -138,7 +138,9 @@ class OptimizerSpec(Spec):
 class Byzantine(Strict):
     """Malicious nodes, which forge their messages. Metrics cover the other nodes."""
 
-    nodes: list[Annotated[int, Field(ge=0)]] = Field(description="IDs of the Byzantine nodes, counted from 0.")
+    nodes: list[Annotated[int, Field(ge=0)] | str] = Field(
+        description="The Byzantine nodes: their IDs, counted from 0, or the names of their clients."
+    )
     attack: Spec = Field(
         description='"sign_flip", "noise", "alie" (a little is enough), "dissensus", "ipm" (inner-product '
         'manipulation), "label_flip", or a class or function.'
