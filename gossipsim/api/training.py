@@ -182,7 +182,7 @@ def train(
     Evaluation:
         eval_every: Epochs between evaluations (steps if `steps` is set), "auto" for about 20, or "log" for ten per
             decade. None: only the first and the last state. The default is every epoch, at the end of its round. With
-            `steps`, it is "auto", or 1 if targets, early stopping, a callback or a scheduler read the evaluations.
+            `steps`, it is "auto", or 1 if targets, best values, early stopping, a callback or a scheduler need it.
         eval_samples: Size of the subset of each data set that is evaluated during training. None: all samples.
         last_eval_samples: Like `eval_samples`, for the last evaluation.
         eval_batch_size: Samples per forward pass in evaluations. None: chosen from the data and the model.

@@ -16,9 +16,10 @@ from gossipsim.experiments.builder.buffer_checks import (
     predict_buffer_averaging,
     warn_buffer_averaging,
 )
-from gossipsim.experiments.builder.build import CELL, collect_warnings
+from gossipsim.experiments.builder.build import CELL, collect_warnings, name_nodes
 from gossipsim.experiments.builder.cache import cached, clear_caches, select_specs
 from gossipsim.experiments.builder.checks import find_errors
+from gossipsim.experiments.builder.clients import find_node
 from gossipsim.experiments.builder.comparisons import (
     find_mixed_buffer_averaging,
     find_mixed_strategies,
@@ -38,13 +39,14 @@ from gossipsim.experiments.builder.inspection import find_label_unit, has_user_c
 from gossipsim.experiments.builder.model_source import find_model_source
 from gossipsim.experiments.builder.notes import describe_monitoring, list_link_notes, list_shared_draws
 from gossipsim.experiments.builder.optimum import explain_unused_optimum
-from gossipsim.experiments.builder.probe import build_trainer, depends_on_length, probe_seed
+from gossipsim.experiments.builder.probe import build_trainer, depends_on_length, probe, probe_seed
 from gossipsim.experiments.builder.schedules import (
     check_rule_unit,
     check_scheduler_length,
     check_scheduler_unit,
     describe_rule_starts,
 )
+from gossipsim.experiments.builder.summary import describe_data
 from gossipsim.experiments.builder.target_precision import check_target_precision
 from gossipsim.experiments.builder.task_loading import TaskLoader
 from gossipsim.experiments.builder.tasks import get_hosting, get_loader_order, load_task, task_key
@@ -55,6 +57,7 @@ from gossipsim.experiments.builder.view_checks import (
     expand_figures,
     expand_within,
     find_figure_errors,
+    request_all_evaluations,
     request_metrics,
     warn_missing_gap,
 )
@@ -62,7 +65,7 @@ from gossipsim.experiments.builder.warnings import warn_seed, warn_targets
 from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.run_warnings import list_settings, merge_warnings
 from gossipsim.spec.config import ConfigError, Issue, Plan, RunSpec
-from gossipsim.spec.config.origins import BuildErrors, locate_errors, sort_issues
+from gossipsim.spec.config.origins import BuildErrors, config_errors_at, locate_errors, sort_issues
 from gossipsim.spec.config.runs import is_step_rule
 from gossipsim.spec.formulas import uses_seed
 from gossipsim.trainers import SupervisedTrainer
@@ -110,7 +113,7 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
         ConfigError: listing the errors of all cells.
     """
     warnings: list[Issue] = []
-    plan = declare_target(plan)
+    plan = request_all_evaluations(declare_target(plan))
     if not earlier:
         clear_caches()
         warnings += plan.warnings
@@ -157,7 +160,20 @@ def _find_mixed_defaults(outcomes: Sequence[_CheckedRun], earlier: Sequence[RunS
 
 
 def _complete_run(run: RunSpec) -> RunSpec:
-    return add_implied_settings(add_privacy_mode(add_node_files(run)))
+    return _number_attackers(add_implied_settings(add_privacy_mode(add_node_files(run))))
+
+
+def _number_attackers(run: RunSpec) -> RunSpec:
+    """The run with the numbers of the Byzantine nodes that are given by name."""
+    network = dict(run.network)
+    byzantine = network.pop("byzantine", None)
+    if byzantine is None or not any(isinstance(node, str) for node in byzantine["nodes"]):
+        return run
+    objects, _ = probe(replace(run, network=network))
+    names = name_nodes(objects, describe_data(objects.data))
+    with locate_errors(run.origins), config_errors_at("network.byzantine.nodes"):
+        nodes = [find_node(node, names) if isinstance(node, str) else node for node in byzantine["nodes"]]
+    return replace(run, network=run.network | {"byzantine": byzantine | {"nodes": nodes}})
 
 
 def _collect_wrong_points(outcomes: Sequence[_CheckedRun], expected: set[str]) -> dict[str, Issue]:

@@ -48,8 +48,15 @@ def declare_target(plan: Plan) -> Plan:
     cost = parse_cost(plan.rank_by or "")
     if cost is None:
         return plan
-    runs = [replace(run, has_targets=True) for run in plan.runs]
-    return replace(plan, rank_by=cost.name, targets=add_targets(plan.targets, [plan.rank_by or ""]), runs=runs)
+    return replace(plan, rank_by=cost.name, targets=add_targets(plan.targets, [plan.rank_by or ""]))
+
+
+def request_all_evaluations(plan: Plan) -> Plan:
+    """The plan whose runs evaluate as for a target, if a cost or a best value ranks or selects."""
+    names = [name for name in (plan.rank_by, plan.selection.get("metric")) if name]
+    if not any(resolve_metric(name, is_recorded=name in plan.metrics).is_summary for name in names):
+        return plan
+    return replace(plan, runs=[replace(run, has_targets=True) for run in plan.runs])
 
 
 def request_metrics(plan: Plan) -> Plan:

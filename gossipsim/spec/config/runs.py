@@ -53,7 +53,7 @@ class RunSpec:
     files: dict[str, str] = field(default_factory=dict)  # input files and data sets -> their SHA-256
     code: dict[str, str] = field(default_factory=dict)  # own modules -> SHA-256 of what the run needs of them
     plotted: frozenset[str] = frozenset()  # the metrics that the plan's `figures` name; not part of the key
-    has_targets: bool = False  # whether the plan has targets, which can add evaluations; not part of the key
+    has_targets: bool = False  # whether targets or a best value decide, which adds evaluations; not part of the key
     stage: Stage | None = None
     swept_labels: dict[str, str] = field(default_factory=dict)  # swept path -> label, if the value does not carry it
     seed_formulas: dict[Path, str] = field(default_factory=dict)  # the specs have their values for this seed

@@ -65,7 +65,8 @@ class TrainerOptions:
             "auto": a round number that gives about 20 evaluations. "log": after the steps 1, 2, ..., 8, 10, 13, 16, 20,
             25, ..., ten per decade. With "auto", and by default with `epochs`, an evaluation waits for the end of its
             round. With `steps`, the default is "auto". It is 1 with `until`, `tol`, `targets`, `patience`,
-            `keep_best`, `watch`, a cost in `rank_by`, a callback, or a scheduler that needs a metric.
+            `keep_best`, `watch`, a cost or a best value in `rank_by` or `selection`, a callback, or a scheduler that
+            needs a metric.
         init: Initial parameters: "same" on all nodes, or "independent" draws.
         engine: How a process computes the gradients of its nodes. "loop": one node after the other, with PyTorch's
             bits. "stacked": all nodes at once. "closed" (linear models) and "fast" (neural networks): compiled code,
