@@ -116,8 +116,12 @@ def test_lora_error_is_that_of_the_merged_weights(freeze_a: bool) -> None:
     build_gpt().save_pretrained("gpt")
     model = partial(Pretrained, name="gpt", lora={"r": 2}, freeze_a=freeze_a)
     run = train(model, draw_texts(), tokenizer="bert", strategy="LocalOnly")
-    layers = [run.model(node).base_model.model.transformer.h[0].attn.c_attn for node in (0, 1, None)]
-    first, second, of_mean = (layer.get_delta_weight("default") for layer in layers)
+    layers = [run.model(node).base_model.model.transformer.h[0].attn.c_attn for node in (0, 1)]
+    first, second = (layer.get_delta_weight("default") for layer in layers)
+    with torch.no_grad():
+        for own, other in zip(*(layer.parameters() for layer in layers), strict=True):
+            own.lerp_(other, 0.5)
+    of_mean = layers[0].get_delta_weight("default")
     expected = (((first + second) / 2 - of_mean).norm() / ((first + second) / 2).norm()).item()
     assert run.last["lora_error"] == pytest.approx(expected, abs=1e-5)
     assert (expected < 1e-5) == freeze_a

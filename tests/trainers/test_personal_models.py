@@ -1,6 +1,7 @@
 """What is watched and stored if no node has the averaged model."""
 
 import copy
+from functools import partial
 
 import numpy as np
 import pytest
@@ -63,7 +64,8 @@ def test_the_best_models_are_those_that_the_nodes_had(options, processes):
     exported = load_file(run.export("best", 2, best=True) / "model.safetensors")
     torch.testing.assert_close(exported, dict(by_step[best][2].state_dict()), rtol=0, atol=1e-12)
     for is_best in (False, True):
-        with pytest.warns(gs.ExperimentWarning, match=r"no node has this model.*run\.model\(0\)"):
+        expect = partial(pytest.raises, ValueError) if options is ALONE else partial(pytest.warns, gs.ExperimentWarning)
+        with expect(match=r"pass a node, as in model\(node=0\)"):
             run.model(best=is_best)
 
 
