@@ -135,6 +135,7 @@ class TrainingLoop:
         try:
             yield
         finally:
+            self._state_watch.close()
             self._round_ends.release()
             self._clock.detach()
             del nodes.keeps_loss  # the reference cycle would keep all rows in memory

@@ -418,10 +418,12 @@ class EvaluationModel:
     Attributes:
         module: The PyTorch module.
         has_no_buffers: Whether it has neither buffers nor frozen parameters.
+        observe_pass: Creates a context for each pass through the model.
     """
 
     def __init__(self, nodes: Nodes) -> None:
         self.nodes = nodes
+        self.observe_pass: Callable[[], AbstractContextManager[object]] = nullcontext
         self.world = nodes.world
         self.module = nodes.template.eval()
         self.parameters = list_trainable_parameters(self.module)
@@ -600,7 +602,7 @@ class EvaluationModel:
         with self.borrow_rngs():
             if self._seeds_other_rngs:
                 self._non_torch_rngs.seed(stream_key(recipe.seed, None, "evaluation")[0] + piece)
-            with recipe.drawing(stream.set_state(state)):
+            with recipe.drawing(stream.set_state(state)), self.observe_pass() if piece >= 0 else nullcontext():
                 yield
 
     def _find_changed_buffers(

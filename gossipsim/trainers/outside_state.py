@@ -1,7 +1,8 @@
 """Observes the first steps of the user's code for changes that a run cannot follow.
 
     a replaced parameter               error: it is no longer a view into its node's row
-    a plain tensor of the model        warning: evaluations and checkpoints have only parameters and buffers
+    a plain tensor of the model        error if it is state; see :mod:`~gossipsim.trainers.plain_tensors`
+    a sparse tensor of the model       warning: evaluations and checkpoints omit it
     a variable outside of the model    warning: all nodes of a process share it
 
 A variable counts only if it changes in a second step, since a flag that the first call sets does no harm. Nor does a
@@ -12,7 +13,8 @@ Nothing here calls the user's code. Each process observes its own nodes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from torch import nn
 
@@ -23,6 +25,7 @@ from gossipsim.spec.config.origins import abbreviate_names
 from gossipsim.spec.given import find_object_paths
 from gossipsim.spec.introspection.log_variables import list_logs
 from gossipsim.spec.introspection.outside_changes import ModelTensors, OutsideTensors, SharedNumbers
+from gossipsim.trainers.plain_tensors import PlainTensorWatch
 from gossipsim.utils.named_warnings import (
     WarningText,
     read_summary_warnings,
@@ -54,6 +57,8 @@ class StateWatch:
         self._warnings: list[str] = []
         self._remaining_steps = OBSERVED_STEPS if nodes.recipe.user_code and len(nodes) else 0
         self._changed_once: set[str] = set()
+        self._plain_tensors: PlainTensorWatch | None = None
+        self._evaluated_step = 0
 
         # The state before the current step
         self._gradients = 0
@@ -71,15 +76,19 @@ class StateWatch:
             loss = problem.training_step or problem.own_loss
             numbers = SharedNumbers(self._list_losses(), self._list_code())
             self._variables = numbers, OutsideTensors(loss, self._list_models() or [self._nodes.template])
+        self._plain_tensors = self._plain_tensors or PlainTensorWatch(self._list_models())
+        self._plain_tensors.begin_step()
 
     def end_step(self) -> None:
         """Compares the state with that of :meth:`begin_step`. Rank 0 reports its findings at once.
 
         Raises:
-            ValueError: The step has replaced a parameter.
+            ValueError: The step has replaced a parameter, or has used state in a plain tensor.
         """
         if not self._remaining_steps:
             return
+        assert self._plain_tensors is not None
+        self._plain_tensors.end_step()
         if self._nodes.gradient_evals > self._gradients:
             self._remaining_steps -= 1
             self._check_parameters()
@@ -89,6 +98,25 @@ class StateWatch:
         self._variables = None
         if not self._remaining_steps:
             self._models = []
+            self._plain_tensors.keep_first_model()
+
+    def close(self) -> None:
+        """Ends the observation of a step that has not been finished."""
+        if self._plain_tensors is not None:
+            self._plain_tensors.close()
+
+    @contextmanager
+    def observe_evaluation(self) -> Iterator[None]:
+        """A context for each pass of an evaluation. Raises ValueError if the pass needs state in a plain tensor."""
+        if self._plain_tensors is None:
+            yield
+            return
+        if self._evaluated_step != self._nodes.step:
+            self._evaluated_step = self._nodes.step
+            self._plain_tensors.look_again()
+        with self._plain_tensors.observe_evaluation(self._nodes.template):
+            yield
+        self._add_warnings(_warn_about_tensors(self._plain_tensors.doubtful))
 
     def gather_warnings(self) -> list[str]:
         """The warnings of all processes. Collective."""
@@ -135,10 +163,9 @@ class StateWatch:
             )
 
     def _warn_about_models(self) -> Iterable[str]:
-        for name in sorted({name for model in self._models for name in model.list_changed()}):
-            yield WarningText(
-                "outside-state", f"training changes {name}, which evaluations and checkpoints omit; {_REMEDY}"
-            )
+        assert self._plain_tensors is not None
+        sparse = {name for model in self._models for name in model.list_changed()}
+        return _warn_about_tensors(sparse | self._plain_tensors.doubtful)
 
     def _warn_about_variables(self) -> Iterable[str]:
         if self._variables is None:
@@ -166,3 +193,9 @@ class StateWatch:
             self._warnings.append(warning)
             if self._nodes.world.rank == 0:
                 self._emit(to_run_message(warning))
+
+
+def _warn_about_tensors(names: Iterable[str]) -> Iterator[str]:
+    for name in sorted(names):
+        text = f"training changes {name}, which evaluations and checkpoints omit; {_REMEDY}"
+        yield WarningText("outside-state", text)

@@ -11,12 +11,12 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor, nn
+from torch.nn.modules.module import register_module_forward_hook
 
 from gossipsim.spec.config.origins import abbreviate_names
-from gossipsim.spec.introspection.outside_changes import compute_checksum, read_values
 from gossipsim.trainers.value_flow import ValueFlow, get_storage
+from gossipsim.utils.tensor_changes import compute_checksum, read_values
 from gossipsim.utils.torch_private import pytree
 
 MAX_MEMBERS = 16
@@ -154,14 +154,18 @@ def _follow(models: Sequence[nn.Module], names: Collection[str]) -> Iterator[Val
         for tensor in tensors
     ]
     flow = ValueFlow(followed)
-    with ExitStack() as exits:
-        if followed:
-            for module in (module for model in models for module in model.modules()):
-                # A module without parameters may be a meter, whose output is a log.
-                if any(True for _ in module.parameters()) and not isinstance(module, torch.jit.ScriptModule):
-                    exits.enter_context(module.register_forward_hook(lambda _, __, out: flow.note_result(out)))
-            exits.enter_context(flow)
-        followed.clear()  # the step may free them
+    if not followed:
+        yield flow
+        return
+    followed.clear()  # the step may free them
+    # A module without parameters may be a meter, whose output is a log.
+    layers = {id(module) for model in models for module in model.modules() if any(True for _ in module.parameters())}
+
+    def note_output(module: nn.Module, inputs: object, output: object) -> None:
+        if id(module) in layers:
+            flow.note_result(output)
+
+    with register_module_forward_hook(note_output), flow:  # a hook in the model would be copied and saved with it
         yield flow
 
 
@@ -179,7 +183,7 @@ def _find_tensors(model: nn.Module) -> dict[str, list[Tensor]]:
 
 
 def _list_members(value: Any) -> list[Tensor]:
-    members = [value]
+    members: Iterable[object] = [value]
     if type(value) in (tuple, list, dict) and len(value) <= MAX_MEMBERS:
         members = value.values() if isinstance(value, dict) else value
     return [member for member in members if type(member) is Tensor and get_storage(member) is not None]

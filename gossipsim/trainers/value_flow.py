@@ -62,7 +62,7 @@ class ValueFlow(DispatchMode):  # type: ignore[no-untyped-call]
         self.in_results: set[str] = set()
         self.in_python: set[str] = set()
         # These go by identity, since a kept input shares its storage with later batches.
-        self._views: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._views: Any = WeakIdKeyDictionary()
         self._derived: WeakKeyDictionary[torch.UntypedStorage, set[str]] = WeakKeyDictionary()
         for name, tensor in tensors:
             if (storage := get_storage(tensor)) is not None:

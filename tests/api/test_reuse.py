@@ -119,7 +119,7 @@ def test_state_outside_of_buffers_is_reported(capsys):
         nonlocal calls
         calls += 1
         model.center += 1
-        return cross_entropy(model, batch) / calls
+        return cross_entropy(model, batch) / calls / model.center.item()
 
     (model := net()).center = torch.zeros(1)
     train(model, training_step=step)

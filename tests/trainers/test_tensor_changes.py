@@ -144,19 +144,15 @@ def test_replaced_parameters_are_found_by_identity():
     assert before.list_replaced() == ["1.codebook"]
 
 
-def test_plain_tensors_and_sparse_buffers_of_a_model_must_keep_their_values():
+def test_sparse_buffers_of_a_model_must_keep_their_values():
     model = nn.Sequential(nn.BatchNorm1d(3))
     layer = model[0]
-    layer.mean, layer.bank, layer.work = torch.zeros(3), torch.zeros(100_000), torch.zeros(3)
     layer.register_buffer("graph", torch.eye(3).to_sparse())
     layer.register_buffer("constant", torch.eye(3).to_sparse())
     before = ModelTensors(model)
     layer.output = model(X).detach()
-    layer.mean = layer.mean + 1
-    layer.bank[1] = 1
-    layer.work.zero_()
     layer.graph = 2 * layer.graph
-    assert before.list_changed() == ["0.mean", "0.bank", "0.graph"]
+    assert before.list_changed() == ["0.graph"]
 
 
 @pytest.mark.sampled(0, slow=1)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import inspect
 import random
-import zlib
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -28,20 +26,18 @@ from gossipsim.spec.introspection.references import (
     read_user_globals,
 )
 from gossipsim.utils.signatures import get_signature
-from gossipsim.utils.torch_private import get_forward_hooks, get_version, list_non_persistent_buffers
+from gossipsim.utils.tensor_changes import is_sparse, read_state, read_values
+from gossipsim.utils.torch_private import get_forward_hooks, list_non_persistent_buffers
 from gossipsim.utils.user_code import is_user_file, is_user_object
-
-MAX_READ_ENTRIES = 1024
-"""Entries of a tensor that are compared, evenly spaced. Its version counter covers the rest, but not `.data`."""
 
 
 class ModelTensors:
-    """Notes the parameters of a model, and its tensors that are neither parameters nor dense buffers."""
+    """Notes the parameters of a model, and its sparse tensors, which checkpoints omit."""
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         self._parameters = dict(model.named_parameters())
-        self._before = self._read_plain_tensors()
+        self._before = self._read_sparse_tensors()
 
     def list_replaced(self) -> list[str]:
         """The names that now belong to another parameter. Frozen ones are read by name, so they may be replaced."""
@@ -53,18 +49,17 @@ class ModelTensors:
         return replaced
 
     def list_changed(self) -> list[str]:
-        """The other tensors that have changed since. New ones, such as a kept output, do not count."""
+        """The sparse tensors that have changed since. New ones, such as a kept output, do not count."""
         if not self._before:
             return []
-        return [name for name, state in self._read_plain_tensors().items() if self._before.get(name, state) != state]
+        return [name for name, state in self._read_sparse_tensors().items() if self._before.get(name, state) != state]
 
-    def _read_plain_tensors(self) -> dict[str, object]:
+    def _read_sparse_tensors(self) -> dict[str, object]:
         states = {}
         for path, module in self._model.named_modules():
-            sparse = {name: value for name, value in module.named_buffers(recurse=False) if _is_sparse(value)}
-            for name, value in (vars(module) | sparse).items():
-                if type(value) is Tensor and value.is_leaf:
-                    states[f"{path}.{name}".lstrip(".")] = _read_values(value)
+            for name, value in (vars(module) | dict(module.named_buffers(recurse=False))).items():
+                if type(value) is Tensor and value.is_leaf and is_sparse(value):
+                    states[f"{path}.{name}".lstrip(".")] = read_values(value)
         return states
 
 
@@ -81,7 +76,7 @@ class OutsideTensors:
     def __init__(self, loss: object, models: Sequence[nn.Module]) -> None:
         self._loss = loss
         self._models = models
-        self._before = {path: _read_state(found.tensor) for path, found in self._find_tensors().items()}
+        self._before = {path: read_state(found.tensor) for path, found in self._find_tensors().items()}
 
     def find_changed(self) -> dict[str, set[Variable]]:
         """The names whose tensors have changed since, each with the variables that hold these tensors.
@@ -90,7 +85,7 @@ class OutsideTensors:
         """
         changed: dict[str, set[Variable]] = {}
         for path, (tensor, variables) in self._find_tensors().items():
-            if path in self._before and self._before[path] != _read_state(tensor):
+            if path in self._before and self._before[path] != read_state(tensor):
                 changed.setdefault(path[0], set()).update(variables)
         return changed
 
@@ -196,36 +191,6 @@ def _list_hook_outputs(objects: Sequence[object]) -> Iterator[object]:
         if isinstance(module, nn.Module):
             for hook in get_forward_hooks(module):
                 yield from (part for part in (hook, *list_referents(hook)) if not isinstance(part, nn.Module))
-
-
-def _is_sparse(tensor: Tensor) -> bool:
-    return tensor.layout != torch.strided
-
-
-def _read_values(tensor: Tensor) -> object:
-    """Like :func:`_read_state`, but a small tensor may be written again with the same values, as a work space is."""
-    if _is_sparse(tensor):
-        with suppress(RuntimeError):  # the layout of oneDNN has no such view
-            tensor = (tensor.coalesce() if tensor.is_sparse else tensor).values()
-    return _compute_checksum(tensor) if tensor.numel() < MAX_READ_ENTRIES else _read_state(tensor)
-
-
-def _read_state(tensor: Tensor) -> tuple[object, int | None]:
-    """The version counter and a checksum."""
-    version = None
-    with suppress(RuntimeError):  # a tensor from inference mode has no counter
-        version = get_version(tensor)
-    return version, _compute_checksum(tensor)
-
-
-def _compute_checksum(tensor: Tensor) -> int | None:
-    """A checksum of some entries. As bytes, NaN equals itself."""
-    with suppress(RuntimeError, TypeError, ValueError):  # sparse, quantized and lazy tensors cannot be read like this
-        stride = (tensor.numel() // MAX_READ_ENTRIES) | 1  # an even stride may stay in one column
-        positions = torch.arange(0, tensor.numel(), stride, device=tensor.device)
-        entries = tensor.detach().take(positions).cpu()
-        return zlib.crc32(entries.view(torch.uint8).numpy().tobytes())
-    return None
 
 
 # Finds the changes of numbers and random generators outside of the model, which all nodes of a process share.
