@@ -9,6 +9,8 @@ A run
     loop                the training loop
     divergence          whether and where it has diverged
     outside_state       changes of its first steps that it cannot follow
+    plain_tensors       refuses state in a plain tensor attribute
+    value_flow          follows the values of tensors through operators
 
 Callbacks
     callbacks           their interface

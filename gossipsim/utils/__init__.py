@@ -7,6 +7,7 @@ Folders
 Reproducible numbers
     streams         random streams by seed, node and purpose
     svd             equal bits for equal matrices
+    tensor_changes  cheap readings that show whether a tensor has changed
     equal_work      reuses a result for equal input
 
 State

@@ -29,6 +29,7 @@ Executors
     torchrun          the ranks of a torchrun job
     slurm             Slurm jobs
     post_mortem       the debugger of --debug
+    forked_errors     exceptions and warnings of forked ranks, for the caller
     faults            injected faults
 
 Output
