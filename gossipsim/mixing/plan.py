@@ -81,8 +81,12 @@ class MixingPlan:
         weights = self.weights.astype(str(dtype).removeprefix("torch."))
         is_repeated = find_repeated_sums(self.starts, self.positions, weights)
         rows = np.arange(self.rows)
-        degrees = np.diff(self.starts)
+        if not is_repeated.any():  # as in most graphs, which may change in every round
+            no_copies = Sums(np.zeros(1, dtype=np.int64), rows[:0], weights[:0], rows[:0])
+            self._sums[dtype] = Sums(self.starts, self.positions, weights, rows), no_copies
+            return self._sums[dtype]
 
+        degrees = np.diff(self.starts)
         distinct_rows = rows[~is_repeated]
         is_distinct_term = np.repeat(~is_repeated, degrees)
         distinct = Sums(

@@ -49,7 +49,16 @@ from gossipsim.network.spectrum import (
     spectrum,
 )
 from gossipsim.network.topologies import Graph, build_directed, build_undirected, complete, number_nodes
-from gossipsim.network.weights import EdgeWeights, Lazy, MetropolisHastings, Own, Weights, graph_to_adjacency
+from gossipsim.network.weights import (
+    EdgeWeights,
+    Lazy,
+    MaxDegree,
+    MetropolisHastings,
+    Own,
+    Uniform,
+    Weights,
+    graph_to_adjacency,
+)
 from gossipsim.spec.signature import checked
 from gossipsim.spec.topologies import PACKAGE, find_topology_family
 from gossipsim.utils.named_warnings import GENERAL
@@ -66,6 +75,7 @@ _CACHED_ROUNDS = 4
 _MAX_NODES_TO_KEEP = 256  # the sampled matrices of complete graphs then take 64 MB
 _MAX_SAMPLED_ROUNDS, _MIN_SAMPLED_ROUNDS, _SAMPLED_NODE_ROUNDS = 256, 16, 2**14  # see _sample_rounds
 _EXPONENTIAL_GENERATORS = ("binomial_tree", "dorogovtsev_goltsev_mendes_graph", "hypercube_graph", "mycielski_graph")
+_WEIGHTS_BY_DEGREES = (MetropolisHastings, MaxDegree, Uniform)
 _WEIGHTED_BUILT_INS = (f"{PACKAGE}karate", f"{PACKAGE}les_miserables")  # their weights count encounters
 _LARGEST_EXPONENT = 12
 _SUMS = {"row_stochastic": ((1, "rows"),), "column_stochastic": ((0, "columns"),)}
@@ -625,6 +635,8 @@ class Network:
 
     def _build_matrix(self, round: int) -> Matrix:  # noqa: A002
         graph = self.graph(round)
+        if round and type(self.weights) in _WEIGHTS_BY_DEGREES:  # they fit any graph, and the checks take as long
+            return restore_float32_sums(self.weights(graph))
         try:
             given = self._read_raw_matrix(round)
             labels = MatrixLabels.of(given)
