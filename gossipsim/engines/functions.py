@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 
 import numpy as np
@@ -75,6 +75,7 @@ class FunctionEngine(StackedEngine):
         self._gradient_rows = allocate_padded(context.X.shape, context.X)  # an optimizer may modify its gradients
         self._gradients = self._gradient_rows.view(self._shape)
         self._equal_batches = list(split_into_blocks(context.batches.sizes, len(rows)))
+        self._labels = context.train.take_labels(slice(None)).numpy()  # (node, position) of each sample
         self._positions: Positions = []
         self._batch_samples = int(context.batches.sizes.sum())
         self._traces: dict[int | None, TracedObjectives | None] = {}  # by batch size
@@ -180,8 +181,7 @@ class FunctionEngine(StackedEngine):
             return
         drawn = []
         for rows in self._equal_batches:
-            index = self._context.batches.next_of(rows)
-            drawn.append(self._context.train.take_labels(index.reshape(-1)).view(*index.shape, 2))
+            drawn.append(torch.from_numpy(self._labels[self._context.batches.next_of(rows).numpy()]))
         if len(drawn) == 1:
             block.batch = drawn[0], drawn[0]
             self._positions = drawn[0][:, :, 1]
@@ -211,7 +211,7 @@ class FunctionEngine(StackedEngine):
         Raises:
             Unstackable: A function has drawn random numbers or raised an error.
         """
-        if not self._takes_numpy:  # a function may show that only in its first call
+        if not (self._takes_numpy or any(self._traces.values())):  # a function may show that only in its first call
             self._takes_numpy = all(objective.takes_numpy for objective in self._objectives)
         try:
             losses = self._call(points.detach(), positions, G, needs_losses=needs_losses)
@@ -244,11 +244,26 @@ class FunctionEngine(StackedEngine):
         if batch_size not in self._traces:
             if len(self._traces) >= MAX_TRACES:
                 del self._traces[next(iter(self._traces))]
-            self._traces[batch_size] = None
-            start = self.blocks[0].start.view(self._shape[1:])
-            with suppress(Exception):  # autograd will raise the errors that are not those of tracing
-                self._traces[batch_size] = TracedObjectives(self._all_objectives, self._owners, start, batch_size)
+            self._traces[batch_size] = self._provide_traces(batch_size)
         return self._traces[batch_size]
+
+    def _provide_traces(self, batch_size: int | None) -> TracedObjectives | None:
+        """Traces that have matched the functions in this run. Those of an earlier run of the call need no recording."""
+        start = self.blocks[0].start.view(self._shape[1:])
+        recipe = self._context.recipe
+        hosts_all = list(self._owners.values()) == list(range(len(self._all_objectives)))
+        shared = recipe.shared_traces if hosts_all and not recipe.watches_traces else {}
+        key = batch_size, start.shape, start.dtype
+        traced: TracedObjectives | None = shared.pop(key, None)
+        if traced is None or not traced.suits_run(start):
+            try:
+                traced = TracedObjectives(self._all_objectives, self._owners, start, batch_size)
+            except Exception:  # autograd will raise the errors that are not those of tracing
+                return None
+        if len(shared) >= MAX_TRACES:
+            del shared[next(iter(shared))]
+        shared[key] = traced
+        return traced
 
     def _call_numpy(
         self, X: Tensor, batches: Sequence[Tensor | None], G: Tensor | None, *, needs_losses: bool

@@ -20,6 +20,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -52,6 +53,7 @@ class _Block(NamedTuple):
         positions: Their positions in the block.
         constants: The constants in which the nodes differ, (block, ...) each.
         data: The arrays of the data at all positions, (block, samples, ...) each.
+        batches: None if the trace reads all of these.
     """
 
     trace: BoundTrace
@@ -62,6 +64,7 @@ class _Block(NamedTuple):
     positions: slice
     constants: list[Tensor]
     data: list[Tensor]
+    batches: _BatchBuffers | None
 
 
 class TracedObjectives:
@@ -97,19 +100,27 @@ class TracedObjectives:
             self._block_size = math.ceil(len(objectives) / math.ceil(len(objectives) * node_bytes / BLOCK_BYTES))
 
             self._host_nodes({node: node for node in range(len(objectives))}, constants, x)
-            self._first_magnitudes = self._compare_at_other_points(x)
+            self._compare_at_other_points(x)
             if list(owners.values()) != self._owners:
                 self._host_nodes(owners, constants, x)
+
+    def suits_run(self, x: Tensor) -> bool:
+        """Whether another run may use these traces, which host all nodes. It makes the comparison of new ones."""
+        try:
+            with _isolate_calls():
+                self._compare_at_other_points(x)
+        except TRIAL_ERRORS:
+            return False
+        return True
 
     def evaluate(self, X: Tensor, positions: Tensor | None, G: Tensor | None) -> list[float]:
         """The values at the rows (n, d), on the samples at `positions` (n, batch). Writes the gradients into G."""
         losses = []
         with replay_mode():
             for block in self._blocks:
-                points, *batches = block.trace.inputs
-                torch.index_select(X, 0, block.rows, out=points)
-                if positions is not None and batches:
-                    _select_batches(block.data, positions.index_select(0, block.rows), batches)
+                torch.index_select(X, 0, block.rows, out=block.trace.inputs[0])
+                if positions is not None and block.batches is not None:
+                    block.batches.select(positions)
                 for call in block.value_calls if G is None else block.gradient_calls:
                     call()
                 values, gradients = block.trace.outputs
@@ -139,8 +150,8 @@ class TracedObjectives:
         order = torch.randperm(self._objectives[0].samples, generator=generator(0, None, "trace batch"))
         return order[torch.arange(self._batch_size) % len(order)].expand(len(self._owners), -1)
 
-    def _compare_at_other_points(self, x: Tensor) -> Tensor:
-        """Compares all N nodes with their functions. Returns the scales of their values and gradients, (N, 2)."""
+    def _compare_at_other_points(self, x: Tensor) -> None:
+        """Compares all N nodes with their functions, and keeps the scales of their values and gradients, (N, 2)."""
         X = _draw_points(x, len(self._objectives))
         # A constant that depends on x may change the gradient by less than rounding, as long as x is far from the
         # optimum. A second recording shows it at any scale.
@@ -152,7 +163,7 @@ class TracedObjectives:
         magnitudes[:, 0] += magnitudes[:, 1] * X.norm(dim=1)  # the terms of a value may cancel
         if not _are_close(self._call_blocks(X, positions), direct, magnitudes).all():
             raise Untraceable
-        return magnitudes
+        self._first_magnitudes = magnitudes
 
     def _call_functions(self, X: Tensor, positions: Tensor | None) -> Tensor:
         """Each node's value and gradient from a direct call, (n, 1 + d)."""
@@ -234,8 +245,9 @@ class TracedObjectives:
         hosted = slice(nodes[0] - first_hosted, nodes[-1] + 1 - first_hosted)
         positions = slice(nodes[0] - start, nodes[-1] + 1 - start)
         rows = torch.tensor(filled) - first_hosted
+        buffers = _BatchBuffers(data, batches, rows) if data and self._batch_size else None
         calls = bound.list_calls(bound.outputs[:1]), bound.list_calls(bound.outputs)
-        return _Block(bound, *calls, rows, hosted, positions, constants, data)
+        return _Block(bound, *calls, rows, hosted, positions, constants, data, buffers)
 
 
 @contextmanager
@@ -335,9 +347,26 @@ def _stack_columns(rows: Sequence[Sequence[Tensor]]) -> list[Tensor]:
     return [torch.stack(column) for column in zip(*rows, strict=True)]
 
 
-def _select_batches(data: Sequence[Tensor], positions: Tensor, batches: Sequence[Tensor]) -> None:
-    """Copies the samples at the positions (block, batch) of each array (block, samples, ...) into its batch."""
-    size, samples = data[0].shape[:2]
-    index = (positions + torch.arange(0, size * samples, samples).unsqueeze(1)).view(-1)
-    for array, batch in zip(data, batches, strict=True):
-        torch.index_select(array.flatten(0, 1), 0, index, out=batch.flatten(0, 1))
+class _BatchBuffers:
+    """The batches (block, batch, ...) that a trace reads, which are copied from the data (block, samples, ...).
+
+    Args:
+        rows: The hosted row at each position of the block.
+    """
+
+    def __init__(self, data: Sequence[Tensor], batches: Sequence[Tensor], rows: Tensor) -> None:
+        size, samples = data[0].shape[:2]
+        self._rows = rows.numpy()
+        self._offsets = np.arange(0, size * samples, samples)[:, None]
+        self._index = np.zeros(batches[0].shape[:2], dtype=np.int64)
+        index = torch.from_numpy(self._index).view(-1)
+        self._copies = [
+            partial(torch.index_select, array.flatten(0, 1), 0, index, out=batch.flatten(0, 1))
+            for array, batch in zip(data, batches, strict=True)
+        ]
+
+    def select(self, positions: Tensor) -> None:
+        """Copies the samples at the positions (n, batch) of the hosted nodes."""
+        np.add(positions.numpy()[self._rows], self._offsets, out=self._index)
+        for copy in self._copies:
+            copy()

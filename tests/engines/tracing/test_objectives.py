@@ -155,3 +155,21 @@ def test_a_function_sees_what_a_callback_changes():
     functions = [lambda x: (x - target["value"]).square().sum() / 2] * 4
     run = minimize(functions, lr=0.5, steps=60, overrides={"trainer.params.callbacks": [move_target]})
     np.testing.assert_allclose(np.asarray(run.parameters()), 3, rtol=1e-6)
+
+
+def test_the_runs_of_a_sweep_share_their_traces_and_keep_their_bits(monkeypatch):
+    recordings, record = [], TracedObjectives.__init__
+    monkeypatch.setattr(TracedObjectives, "__init__", lambda *args: recordings.append(1) or record(*args))
+    options = {"data": list(zip(A[:4], B[:4], strict=True)), "steps": 3, "jobs": 1}
+    runs = gs.minimize(squares, torch.zeros(9).double(), lr=gs.sweep(0.01, 0.05), **options).runs
+    assert len(recordings) == 1
+    assert runs[1].history == minimize(squares, **options).history
+    assert len(recordings) == 2
+
+
+def test_traces_do_not_suit_a_run_after_a_value_has_changed():
+    weights = [1.0]
+    traced = trace([NodeObjective(lambda x: weights[0] * x.square().sum(), None, None)] * NODES)
+    assert traced.suits_run(X[0])
+    weights[0] += 1e-13
+    assert not traced.suits_run(X[0])
