@@ -498,7 +498,7 @@ def readme() -> str:
     label = "- **[Baselines](docs/other_code.md)**: "
     above, rest = (ROOT / "README.md").read_text().split(label)
     _, below = rest.split("\n", 1)
-    return f"{above}{label}{count_answers(read_answers())}, with full gradients and all clients.\n{below}"
+    return f"{above}{label}{count_answers(read_answers())}, some with minibatches.\n{below}"
 
 
 # Parts

@@ -6,10 +6,11 @@
     x   <- x - server_lr (x - mean_S y_i)
     c   <- (1 - |S|/N) c + |S|/N mean_S D_i                     so that c stays the mean of all N c_i
 
-c_i and c start at zero. For SGD this D_i is that of the paper; for other optimizers, which get the corrected direction,
-it is still a mean of gradients. Exact under heterogeneity, even with partial participation and for optimizers that
-normalize the direction, since it tends to the mean gradient. With local_steps = 1, all nodes and server_lr = 1, the
-mean takes the steps of :class:`AllReduce`. Each node of S receives x and c and sends y_i and D_i per round.
+c_i and c start at zero. For SGD without momentum and weight decay, this D_i is that of the paper. For other optimizers,
+which get the corrected direction, it is still a mean of gradients. Exact under heterogeneity, even with partial
+participation and for optimizers that normalize the direction, since it tends to the mean gradient. With local_steps =
+1, all nodes and server_lr = 1, the mean takes the steps of :class:`AllReduce`.
+Each node of S receives x and c and sends y_i and D_i per round.
 
 With `client_weights="samples"` all means are weighted by the n_i samples, and |S|/N is the fraction of the samples in
 S. The method is then exact for the mean over all samples.

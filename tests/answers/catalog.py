@@ -9,10 +9,12 @@ Each file in `projects/` has the repository, version and license of one project,
     tolerance    the largest difference that counts as equal
     differs      the cause of a known difference; `difference` is then its size
 
-Node i has the samples A[i] and the targets b[i], and always takes all of them. There are three kinds of input:
+Node i has the samples A[i] and the targets b[i], and takes all of them unless our settings have a `batch_size`. Their
+code was then given the batches and the clients that gossipsim draws with the seed 0. There are three kinds of input:
 
     linear       the predictions are A[i] @ x, with x flattened
-    layers       the predictions come from nn.Sequential(*layers), and x is the vector of its parameters
+    layers       the predictions come from nn.Sequential(*layers), and x is the vector of its parameters;
+                 in `theirs`, the statistics of BatchNorm follow it
     matrices     no training: `theirs` has the mixing matrices of the first rounds
 
 An input with `like` lists only how it differs from that input. Never compute `theirs` with gossipsim.

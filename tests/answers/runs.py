@@ -20,6 +20,7 @@ from tests.helpers import Config
 
 LOSSES = {
     "squares": lambda out, b: (out - b).square().mean() / 2,
+    "sigmoid": lambda out, b: torch.sigmoid(-b * out).mean(),
     "logistic": lambda out, b: nn.functional.softplus(-b * out, threshold=700).mean(),
     "cross_entropy": nn.functional.cross_entropy,
 }
@@ -101,17 +102,19 @@ def run_linear(given: Config, settings: Config) -> np.ndarray:
 def run_layers(given: Config, settings: Config) -> np.ndarray:
     model = nn.Sequential(*(getattr(nn, name)(*arguments) for name, *arguments in given["layers"])).double()
     nn.utils.vector_to_parameters(torch.tensor(given["x0"], dtype=torch.float64), model.parameters())
-    A = torch.tensor(given["A"], dtype=torch.float64)
-    b = torch.tensor(given["b"], dtype=torch.long if given["loss"] == "cross_entropy" else torch.float64)
-    results = gs.train(
-        model,
-        gs.per_node([TensorDataset(A_i, b_i) for A_i, b_i in zip(A, b, strict=True)]),
-        loss=LOSSES[given["loss"]],
-        batch_size=None,
-        overrides={"trainer.params.dtype": "float64", "trainer.params.engine": "loop"},
-        **build_options(settings, len(A)),
-    )
-    return results.runs[0].parameters()
+    target_type = torch.long if given["loss"] == "cross_entropy" else torch.float64
+    clients = [
+        TensorDataset(torch.tensor(A_i, dtype=torch.float64), torch.tensor(b_i, dtype=target_type))
+        for A_i, b_i in zip(given["A"], given["b"], strict=True)
+    ]
+    options = {"batch_size": None, "overrides": {}} | build_options(settings, len(clients))
+    options["overrides"] = options["overrides"] | {"trainer.params.dtype": "float64", "trainer.params.engine": "loop"}
+    (run,) = gs.train(model, gs.per_node(clients), loss=LOSSES[given["loss"]], **options).runs
+    if not list(model.buffers()):
+        return run.parameters()
+    trained = run.model()
+    statistics = [buffer for buffer in trained.buffers() if buffer.is_floating_point()]
+    return nn.utils.parameters_to_vector([*trained.parameters(), *statistics]).detach().numpy()
 
 
 def compute_matrices(given: Config, settings: Config) -> np.ndarray:
