@@ -212,7 +212,7 @@ LATE_DRAWS = "late draws"
 
 
 SECRET = "secret"
-"""The purpose of streams that start from the system's entropy instead of the seed. Only checkpoints can repeat them."""
+"""The purpose of streams that start from the system's entropy instead of the seed. No file has their state."""
 
 
 class Streams:

@@ -144,8 +144,6 @@ class PrivateLoopEngine(LoopEngine):
         self._allows_ghost_clipping = [True] * len(context.ids)  # by node and in checkpoints, since a try draws numbers
         self._matches: dict[Shortcut, bool] = {}  # whether each has matched the plain loop
         self._purpose = "privacy" if privacy.seeded else SECRET
-        for k in range(len(context.ids)):  # so that a checkpoint also has the streams of nodes that have not drawn yet
-            context.streams.of(self._purpose, k)
 
     def privacy_spent(self) -> Tensor:
         return self._spent
