@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import gc
+import math
 import os
 import shutil
 import signal
@@ -110,6 +111,14 @@ def _interruptible() -> None:
     that tests start."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _runs_stay() -> None:
+    """Whether a run from Python moves to other processes depends on the machine's load, and tests must not."""
+    from gossipsim.experiments.execution import long_runs
+
+    long_runs.MIN_REMAINING_SECONDS = math.inf
 
 
 @pytest.fixture

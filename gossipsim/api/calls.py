@@ -94,7 +94,8 @@ class SharedOptions(TypedDict, total=False):
         device: "cpu", "cuda", a GPU such as "cuda:1", or "auto". None: the CPU, or the device of `x0`.
         engine: How gradients are computed: "loop", "stacked", "closed" or "fast". None or "auto": the fastest engine
             that supports the run.
-        processes: Processes per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)). Default: 1.
+        processes: Processes per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)). Default: 1,
+            but a long run whose code has no effects continues on the idle cores, unless `jobs` is set.
         jobs: Concurrent runs, in forked processes: a number, or "auto" (one per core). Default: "auto" for a sweep of
             some seconds whose code has no effects, unless `processes` is set; otherwise 1. Neither changes the results.
         on_error: With "record", a run that fails gets the status "failed" and a warning, and the others continue. With

@@ -76,7 +76,8 @@ def run(
             all class paths are allowed.
 
     Execution:
-        processes: Processes per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)). Default: 1.
+        processes: Processes per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)). Default: see
+            :func:`gossipsim.train`.
         jobs: Concurrent runs: a number, or "auto". Default: see :func:`gossipsim.train`. 1 runs in this process.
         on_error: "record" continues after a failed run, and warns. "raise" re-raises the run's exception.
         resume: Whether to take the results, checkpoints and shorter runs of experiments with the same name.

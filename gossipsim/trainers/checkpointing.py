@@ -194,6 +194,7 @@ class Checkpointing:
         if run.mix.round >= self._polls.next_round:
             is_due = self._frequency is not None and self._frequency.is_due_by_clock()
             stops, due_by_clock, *_ = self._polls.ask(run.mix.round, is_due=is_due)
+            self._notify(run, polled_at=step, total_steps=run.nodes.step_clock.total)
         if stops:
             self._emit({"stopping": True})
         frequency = self._frequency

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import math
 import os
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -66,6 +67,38 @@ def read_limits() -> Limits:
 def count_cores() -> int:
     """The number of cores that this process may use."""
     return read_limits().cores
+
+
+class CoreUsage:
+    """Measures how busy the cores of this process are, from its creation on."""
+
+    def __init__(self) -> None:
+        self._started = time.monotonic()
+        self._busy = _read_busy_seconds()
+
+    @property
+    def seconds(self) -> float:
+        return time.monotonic() - self._started
+
+    def count_available(self) -> int:
+        """The cores for a run that has kept one of them busy: that one, and those that were idle."""
+        busy = _read_busy_seconds()
+        used = sum(seconds - self._busy.get(core, seconds) for core, seconds in busy.items()) / self.seconds
+        return max(1, min(count_cores(), 1 + round(len(busy) - used)))
+
+
+def _read_busy_seconds() -> dict[int, float]:
+    """The time that each core on which this process may run has spent on any process."""
+    import psutil
+
+    try:
+        by_core = dict(enumerate(psutil.cpu_times(percpu=True)))
+    except OSError:  # a sandbox may hide them
+        return {}
+    if hasattr(os, "sched_getaffinity"):
+        mask = find_unbound_cores() or os.sched_getaffinity(0)
+        by_core = {core: times for core, times in by_core.items() if core in mask}
+    return {core: times.user + times.nice + times.system for core, times in by_core.items()}
 
 
 def get_machine_memory() -> int:

@@ -243,16 +243,21 @@ def describe_local_route(size: int, device: str) -> str:
     """How the rows of the ranks of a :class:`Rendezvous` will travel, and where they are."""
     if size == 1:
         return device
-    if os.environ.get("GOSSIPSIM_TRANSPORT") == "gloo":
-        return f"gloo, {device}"
-    if device != "cpu":
+    if device != "cpu" and os.environ.get("GOSSIPSIM_TRANSPORT") != "gloo":
         return f"NCCL, {device}"
+    return "shared memory, cpu" if can_share_memory(size) else f"gloo, {device}"
+
+
+def can_share_memory(size: int) -> bool:
+    """Whether this number of local ranks on CPUs would exchange their rows through shared memory."""
+    if os.environ.get("GOSSIPSIM_TRANSPORT") == "gloo":
+        return False
     with suppress(ValueError):  # the run reports that the requested memory is missing
         memory = create_shared_memory(size)
         if memory is None:
-            return "gloo, cpu"
+            return False
         memory.close()
-    return "shared memory, cpu"
+    return True
 
 
 class Rendezvous:

@@ -24,8 +24,9 @@ Deciding what to train
 Executors
     executor          what all of them share
     layout            divides the cores
-    parallel_sweeps   whether a call from Python uses all cores
+    parallel_calls    whether a call from Python may use several cores
     local             this machine
+    long_runs         moves a long run from the caller's process to the free cores
     torchrun          the ranks of a torchrun job
     slurm             Slurm jobs
     post_mortem       the debugger of --debug

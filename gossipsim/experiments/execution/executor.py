@@ -32,7 +32,7 @@ from gossipsim.world.processes import use_threads
 
 
 class Observer(Protocol):
-    """Receives progress events from runs. By default, each event is ignored."""
+    """Receives progress events from runs. By default, a resume is a note, and other events are ignored."""
 
     def started(self, entry: RunEntry) -> None:
         return
@@ -40,8 +40,15 @@ class Observer(Protocol):
     def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
         return
 
+    def polled(self, entry: RunEntry, step: int, total: int) -> None:
+        """The run has looked for a request to stop. It does so a few times per second, whatever it records."""
+        return
+
     def noted(self, entry: RunEntry, text: str) -> None:
         return
+
+    def resumed(self, entry: RunEntry, text: str) -> None:
+        self.noted(entry, text)
 
     def noted_monitoring(self, text: str) -> None:
         return
@@ -58,7 +65,7 @@ FindMore = Callable[[Sequence[RunEntry]], list[RunEntry]]
 
 
 class Executor(Protocol):
-    """A `LocalExecutor` or a `TorchrunExecutor`."""
+    """A `LocalExecutor`, a `LongRunExecutor` or a `TorchrunExecutor`."""
 
     def count(self, run: RunSpec) -> int:
         """Number of ranks of a run."""
@@ -148,6 +155,10 @@ def forward_message(observer: Observer, entry: RunEntry, message: dict[str, Any]
     """Forwards a message of a run to the observer."""
     if "monitoring" in message:
         observer.noted_monitoring(message["note"])
+    elif "polled_at" in message:
+        observer.polled(entry, message["polled_at"], message["total_steps"])
+    elif "resumed_at" in message:
+        observer.resumed(entry, message["note"])
     elif "note" in message:
         observer.noted(entry, message["note"])
     elif "warning" in message:
@@ -186,6 +197,14 @@ class ObserverGroup:
     def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
         for observer in self._observers:
             observer.progressed(entry, message)
+
+    def polled(self, entry: RunEntry, step: int, total: int) -> None:
+        for observer in self._observers:
+            observer.polled(entry, step, total)
+
+    def resumed(self, entry: RunEntry, text: str) -> None:
+        for observer in self._observers:
+            observer.resumed(entry, text)
 
     def noted(self, entry: RunEntry, text: str) -> None:
         for observer in self._observers:

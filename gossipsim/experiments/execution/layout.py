@@ -115,6 +115,15 @@ def choose_layout(runs: Sequence[RunSpec], options: Options) -> Layout:
     return Layout("auto" if keeps_auto else jobs, _describe(f"{text}, because more may not fit into memory"), cores)
 
 
+def count_fitting_ranks(run: RunSpec) -> int:
+    """The most ranks of one run that fit into memory. 1 if its needs are unknown."""
+    demand = _measure_demand([run])
+    if isinstance(demand, str):
+        return 1
+    budget = MEMORY_SHARE * read_limits().free_memory
+    return max(1, int(budget - demand.row_bytes) // demand.rank_bytes)
+
+
 def _list_choices(runs: Sequence[RunSpec], options: Options, cores: int) -> list[tuple[int, int]]:
     """The pairs of concurrent runs and cores in total that the options allow."""
     nodes = max((run.network["nodes"] for run in runs), default=1)
@@ -233,6 +242,10 @@ class IdleCores(Observer):
         self._peak_cores = 0  # the last runs of a sweep leave cores idle, whatever the settings
         self._first_steps: dict[RunEntry, tuple[int, float]] = {}
         self._is_decided = False
+
+    def dismiss(self) -> None:
+        """Gives no note, because the layout has been chosen by measurement."""
+        self._is_decided = True
 
     def started(self, entry: RunEntry) -> None:
         self._first_steps.pop(entry, None)

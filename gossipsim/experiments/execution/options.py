@@ -24,7 +24,7 @@ class Options:
         plots: Whether the report comes with PNG and PDF files.
         raises: Whether the first failed run ends the experiment with its exception.
         chooses_layout: Whether the pending runs decide on `jobs`; see :mod:`~gossipsim.experiments.execution.layout`.
-        may_add_jobs: Whether a long sweep from Python may execute a run per core.
+        may_add_processes: Whether a call from Python may use several cores for a long sweep or a long run.
         submits_jobs: Whether a cluster executes the runs, so the GPUs and forks of this machine are not checked.
         render: Puts warnings into the caller's terms.
         debug: Whether failed runs go first, and a failure opens pdb. Finished and locked experiments are skipped.
@@ -48,7 +48,7 @@ class Options:
     raises: bool = False
     render: Callable[[Issue], Issue] = lambda issue: issue
     chooses_layout: bool = False
-    may_add_jobs: bool = False
+    may_add_processes: bool = False
     submits_jobs: bool = False
     prints_table: bool = False
     debug: bool = False

@@ -103,8 +103,8 @@ def check_execution_options(processes: object, jobs: object, on_error: object, *
 def read_execution_options(processes: int | str | None, jobs: int | str | None, on_error: str) -> dict[str, Any]:
     """The fields of `Options` for these arguments of a call."""
     raises = on_error == "raise"
-    may_add_jobs = processes is None and jobs is None and not raises
-    return {"processes": processes or 1, "jobs": jobs or 1, "raises": raises, "may_add_jobs": may_add_jobs}
+    is_open = processes is None and jobs is None and not raises
+    return {"processes": processes or 1, "jobs": jobs or 1, "raises": raises, "may_add_processes": is_open}
 
 
 @contextmanager

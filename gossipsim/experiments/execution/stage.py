@@ -38,8 +38,9 @@ from gossipsim.experiments.execution.header import Header
 from gossipsim.experiments.execution.jobs import Job
 from gossipsim.experiments.execution.layout import IdleCores, choose_layout
 from gossipsim.experiments.execution.local import LocalExecutor
+from gossipsim.experiments.execution.long_runs import LongRunExecutor
 from gossipsim.experiments.execution.options import Options
-from gossipsim.experiments.execution.parallel_sweeps import may_use_all_cores
+from gossipsim.experiments.execution.parallel_calls import may_add_processes, may_use_all_cores
 from gossipsim.experiments.execution.post_mortem import PostMortem
 from gossipsim.experiments.execution.progress.snapshot import read_criteria
 from gossipsim.experiments.execution.rank_by import require_rank_by
@@ -235,6 +236,8 @@ class Stage:
                 if isinstance(executor, LocalExecutor) and not self.options.debug:
                     idle_cores = IdleCores(executor, pending, partial(self.header.print_once, self.console))
                     observer = ObserverGroup(observer, idle_cores)
+                    if self._may_move_runs(executor, pending):
+                        executor = LongRunExecutor(partial(self._note_move, idle_cores))
                 executor.execute(pending, observer, find_more)
             if pending:  # with the modules that the runs have imported
                 store_code(experiment.plan, experiment.directory, self.module_texts)
@@ -250,7 +253,7 @@ class Stage:
         if self.ranks is not None:
             return self.ranks, describe_first_machine()
         runs = [entry.run for entry in pending]
-        adds_jobs = self.options.may_add_jobs and may_use_all_cores(runs)
+        adds_jobs = self.options.may_add_processes and may_use_all_cores(runs)
         jobs, layout, cores = choose_layout(runs, replace(self.options, jobs="auto") if adds_jobs else self.options)
         if adds_jobs and layout is None:
             layout = "layout: a run per core; jobs=1 keeps them in this process"
@@ -262,6 +265,14 @@ class Stage:
             # Some engines import this module. Importing it before the fork is faster than in every rank.
             import_module("torch.fx.experimental.symbolic_shapes")
         return executor, layout
+
+    def _may_move_runs(self, executor: LocalExecutor, pending: Sequence[RunEntry]) -> bool:
+        is_open = self.options.may_add_processes and executor.jobs == 1
+        return is_open and may_add_processes([entry.run for entry in pending])
+
+    def _note_move(self, idle_cores: IdleCores, line: str) -> None:
+        idle_cores.dismiss()
+        self.header.print_once(self.console, line)
 
     def _print_start(
         self, experiment: Experiment, pending: Sequence[RunEntry], executor: Executor, layout: str | None

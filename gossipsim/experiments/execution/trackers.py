@@ -106,6 +106,12 @@ class Tracking:
     def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
         self._forward(self._runs[entry], message["step"])
 
+    def polled(self, entry: RunEntry, step: int, total: int) -> None:
+        pass
+
+    def resumed(self, entry: RunEntry, text: str) -> None:
+        pass
+
     def noted(self, entry: RunEntry, text: str) -> None:
         pass
 

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from gossipsim.experiments.execution import local, parallel_sweeps
+from gossipsim.experiments.execution import local, parallel_calls
 from gossipsim.spec.config import plan
 from tests.helpers import config
 
@@ -47,19 +47,19 @@ class CountsModels(Pure):
 
 @pytest.fixture(autouse=True)
 def _two_cores(monkeypatch):
-    monkeypatch.setattr(parallel_sweeps, "count_cores", lambda: 2)
+    monkeypatch.setattr(parallel_calls, "count_cores", lambda: 2)
     monkeypatch.setattr(sys, "gettrace", lambda: None)
 
 
 def test_only_a_long_sweep_of_the_main_thread_without_a_debugger_is_parallel(monkeypatch):
-    monkeypatch.setattr(parallel_sweeps, "can_fork", lambda: True)
+    monkeypatch.setattr(parallel_calls, "can_fork", lambda: True)
     short = plan(config(seeds=[0, 1])).runs
     long = plan(config(seeds=[0, 1]), overrides={"trainer.params.steps": 100_000}).runs
-    assert [parallel_sweeps.may_use_all_cores(runs) for runs in (long, short, long[:1])] == [True, False, False]
+    assert [parallel_calls.may_use_all_cores(runs) for runs in (long, short, long[:1])] == [True, False, False]
     with ThreadPoolExecutor() as pool:
-        assert not pool.submit(parallel_sweeps.may_use_all_cores, long).result()
+        assert not pool.submit(parallel_calls.may_use_all_cores, long).result()
     monkeypatch.setattr(sys, "gettrace", lambda: print)
-    assert not parallel_sweeps.may_use_all_cores(long)
+    assert not parallel_calls.may_use_all_cores(long)
 
 
 @pytest.mark.slow
@@ -77,7 +77,7 @@ def test_only_a_long_sweep_of_the_main_thread_without_a_debugger_is_parallel(mon
     ],
 )
 def test_runs_stay_with_the_caller_if_that_matters(changes, runs_here, monkeypatch):
-    monkeypatch.setattr(parallel_sweeps, "MIN_SECONDS", 0)
+    monkeypatch.setattr(parallel_calls, "MIN_SECONDS", 0)
     here, run_in_process = [], local._run_in_process
     monkeypatch.setattr(local, "_run_in_process", lambda *args, **kw: here.append(run_in_process(*args, **kw)))
     options = {"model": Pure, "train": DATA, "nodes": 2, "steps": 2, "seeds": [0, 1]}
