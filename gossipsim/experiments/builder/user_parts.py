@@ -34,7 +34,7 @@ from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.stored_paths import GIVEN
 from gossipsim.tasks.functions import FunctionTask, list_arrays
 
-_LIBRARIES = PURE_PACKAGES | {"builtins", "gossipsim", "abc"}
+_LIBRARIES = PURE_PACKAGES | {"builtins", "gossipsim", "abc", "networkx"}
 
 
 def list_user_parts(specs: object) -> list[object]:

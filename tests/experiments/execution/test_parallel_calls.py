@@ -3,6 +3,7 @@
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
+import networkx as nx
 import pytest
 import torch
 from torch import nn
@@ -67,6 +68,7 @@ def test_only_a_long_sweep_of_the_main_thread_without_a_debugger_is_parallel(mon
     ("changes", "runs_here"),
     [
         ({}, 0),
+        ({"topology": nx.path_graph(2)}, 0),
         ({"jobs": 1}, 2),
         ({"processes": 1}, 2),
         ({"on_error": "raise"}, 2),
