@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Hashable, Sequence
+from functools import cached_property
 
 import torch
 from torch import Tensor, nn
 
 from gossipsim.engines.base import EngineContext
-from gossipsim.engines.layout import ALIGNMENT
+from gossipsim.engines.layout import ALIGNMENT, list_trainable_parameters
 from gossipsim.engines.node import LATE_DRAWS, Node
 from gossipsim.engines.tracing.recording import Trace, Untraceable, record
 from gossipsim.engines.tracing.replay import BoundTrace, have_same_bits, replay_mode
@@ -69,8 +70,7 @@ class ModelTraces:
             self.stop("the model or its loss refers to large lists or arrays")
         elif not all(type(tensor) in (Tensor, nn.Parameter) and not tensor.is_sparse for tensor in self._states[0]):
             self.stop("the model has a sparse tensor, or a subclass of Tensor")
-        elif self.obstacle is None and len({describe_structure(node.model) for node in nodes}) > 1:
-            self.stop("the models of the nodes differ in more than their parameters")
+        self._structures = {describe_structure(node.model) for node in nodes} if self.obstacle is None else set()
         self._first_values = self._values.read() if self.obstacle is None else []
 
     @property
@@ -150,22 +150,30 @@ class ModelTraces:
         return sum(trace.nbytes for trace in self._by_shape.values())
 
     def _record(self, batch: Sequence[Tensor]) -> _PassTrace:
-        """Records the pass of the first node, whose code has been read."""
-        node, state = self._nodes[0], self._states[0]
-        spare_bytes = MAX_PASS_BYTES - sum(tensor.nbytes for tensor in (*node.parameters, *state, *batch))
+        """Records the pass of a model that belongs to no node, since a pass may change it."""
+        node = self._nodes[0]
+        spare_bytes = MAX_PASS_BYTES - sum(tensor.nbytes for tensor in (node.row, *self._states[0], *batch))
         if spare_bytes < node.row.nbytes:
             raise Untraceable("it is too large to gain from a trace")
+        model = self._spare_model
+        watch = ModelWatch(model)
         batch = [values.clone() for values in batch]
+        inputs = [*list_trainable_parameters(model), *_list_state_tensors(model), *batch]
         with trial_mode(), seeded(0, None, "trace"), warnings.catch_warnings(action="ignore"):
             with torch.enable_grad():
-                trace = record(
-                    lambda: self._run_pass(node.model, *batch), [*node.parameters, *state, *batch], spare_bytes
-                )
-            if self._watches[0].has_changed():
+                trace = record(lambda: self._run_pass(model, *batch), inputs, spare_bytes)
+            if watch.has_changed():
                 raise Untraceable("a pass changes the attributes of the model")
             if trace.changed_inputs and not self._may_update_buffers:
                 raise Untraceable("a pass changes a tensor of the model")
-            return _PassTrace(trace, self._context, node.row, state, batch)
+            return _PassTrace(trace, self._context, node.row, self._states[0], batch)
+
+    @cached_property
+    def _spare_model(self) -> nn.Module:
+        model = self._context.recipe.initial_model(self._context.keys[0])
+        if {describe_structure(model)} != self._structures:
+            raise Untraceable("the models of the nodes differ in more than their parameters")
+        return model
 
     def _is_unchanged(self, k: int) -> bool:
         """Whether the node's pass would still run the recorded operators. Otherwise it stops all traces."""

@@ -138,6 +138,7 @@ class _Recorder(DispatchMode):  # type: ignore[no-untyped-call]
     Attributes:
         obstacle: The first reason why the call cannot be traced.
         calls: The operators before that. Their tensors stay alive, so no id is used twice.
+        literals: The number of tensors that were built from Python's data.
     """
 
     def __init__(self, inputs: Sequence[Tensor], max_bytes: float) -> None:
@@ -151,7 +152,10 @@ class _Recorder(DispatchMode):  # type: ignore[no-untyped-call]
         self._created: dict[int, int] = {}  # the bytes of each storage that the call has allocated
         self._outside: dict[int, Tensor] = {}
         self._overwritten: list[tuple[Tensor, Tensor]] = []  # earlier tensors with their values
+        self._read: set[int] = set()  # the memory from which an operator has computed another tensor
+        self._reused: set[int] = set()  # and that has changed after that, so it has no single value
         self._draws = False
+        self.literals = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         keywords = kwargs or {}
@@ -165,7 +169,13 @@ class _Recorder(DispatchMode):  # type: ignore[no-untyped-call]
         result = func(*args, **keywords)
         arguments = [*args, *keywords.values()]
         self._note_allocations(func, arguments, result)
+        if func is aten.lift_fresh.default:  # the call may change this tensor, so each replay needs a new one
+            self.literals += 1
+            func, args = aten.clone.default, (result.clone(),)
+            self._known.add(id(args[0]))
+            arguments = []
         if self.obstacle is None:
+            self._reused |= self._read & find_storages(written)
             self._note_call(_Call(func, args, keywords, result, find_storages([result, written])), arguments)
         return result
 
@@ -182,9 +192,10 @@ class _Recorder(DispatchMode):  # type: ignore[no-untyped-call]
 
     def build_trace(self, results: Sequence[Tensor | None]) -> Trace:
         builder = _TraceBuilder(self._inputs)
+        repeated = self._variable | self._reused
         for call in self.calls:
             is_check = call.result is None and self.is_variable(call.args)  # such as that of a factorization
-            if is_check or not call.storages.isdisjoint(self._variable):
+            if is_check or not call.storages.isdisjoint(repeated):
                 builder.add_call(call)
         outputs = [builder.place(result) for result in results]
         nbytes = sum(tensor.nbytes for tensor in self._inputs)
@@ -220,6 +231,7 @@ class _Recorder(DispatchMode):  # type: ignore[no-untyped-call]
             elif identify_storage(tensor) not in self._created:
                 self._outside[id(tensor)] = tensor
         self._known.update(map(id, list_tensors(call.result)))
+        self._read |= find_storages(arguments) - call.storages
         self.calls.append(call)
 
         draws = draws_numbers(function)
@@ -296,19 +308,20 @@ class _WatchReading(TorchFunctionMode):
         if name in _READERS or (name in _CONVERSIONS and recorder.is_variable(args)):
             recorder.refuse(READS_VALUES)
         start = len(recorder.calls)
+        literals = recorder.literals
         result = func(*args, **keywords)
-        calls = recorder.calls[start:]
-        if recorder.obstacle is None and calls and self._has_hidden_read(name, [*args, *keywords.values()], calls):
+        arguments = [*args, *keywords.values()]
+        if recorder.literals > literals:  # as in `torch.tensor([x[0], x[1]])`
+            has_read = recorder.is_variable([value for value in arguments if isinstance(value, list | tuple)])
+        else:
+            has_read = self._has_read_integers(name, arguments, recorder.calls[start:])
+        if has_read:
             recorder.refuse(READS_VALUES)
         return result
 
-    def _has_hidden_read(self, name: str, arguments: Sequence[Any], calls: Sequence[_Call]) -> bool:
+    def _has_read_integers(self, name: str, arguments: Sequence[Any], calls: Sequence[_Call]) -> bool:
         """Whether a function of torch has read an argument before it has called its operators."""
-        if any(call.function is aten.lift_fresh.default for call in calls):  # as in `torch.tensor([x[0], x[1]])`
-            sequences = [value for value in arguments if isinstance(value, list | tuple)]
-            if self._recorder.is_variable(sequences):
-                return True
-        if name.endswith("_as"):  # as in `view_as`, which takes only the shape of its argument
+        if not calls or name.endswith("_as"):  # `view_as` and the like take only the shape of their argument
             return False
         # Integers that no operator gets are lengths or positions, as in `tensor_split` and in packed sequences. They
         # may be equal in most batches, so a comparison could miss them.

@@ -195,7 +195,7 @@ class CodeReport:
         objects: The objects that it can reach, by their id.
         custom_names: The attributes and strings in code that is not built in.
         variables: Name, getter and value of each global, enclosing and class variable that it reads as a constant.
-        lookups: The getters of all such variables, whatever their values.
+        lookups: The getters of all such variables, whatever their values, and of attributes in `__slots__`.
     """
 
     state: str | None = None
@@ -381,7 +381,9 @@ class _CodeReader:
         new_names = self._names - self._read_names
         for index, owner in enumerate(self._owners):
             names = new_names if index < self._read_owners else self._names
-            yield from _read_slots(owner, names)
+            for name in _list_slots(owner, names):
+                self._report.lookups.append(partial(getattr, owner, name, None))
+                yield getattr(owner, name, None)
             attributes = getattr(owner, "__dict__", None)
             if not isinstance(attributes, Mapping):  # a proxy can answer any name
                 continue
@@ -508,12 +510,12 @@ class _CodeReader:
             self._record_unknown("may use activation checkpointing")
 
 
-def _read_slots(owner: object, names: set[str]) -> Iterator[object]:
+def _list_slots(owner: object, names: set[str]) -> Iterator[str]:
     """The named attributes that an object keeps in `__slots__`."""
     for cls in type(owner).__mro__:
         for name in sorted(names.intersection(vars(cls)) if "__slots__" in vars(cls) else ()):
             if isinstance(vars(cls)[name], MemberDescriptorType):
-                yield getattr(owner, name, None)
+                yield name
 
 
 def _find_impure_member(value: object) -> str | None:

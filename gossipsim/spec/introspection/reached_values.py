@@ -5,11 +5,11 @@ from __future__ import annotations
 import itertools
 import operator
 from collections.abc import Collection, Iterable, Iterator
-from types import ModuleType
+from types import FunctionType, ModuleType
 
 import numpy as np
 from numpy.typing import NDArray
-from torch import nn
+from torch import Tensor, nn
 
 from gossipsim.spec.introspection.python_code import PURE_PACKAGES, CodeReport, get_package
 from gossipsim.spec.introspection.references import CONTAINERS
@@ -52,10 +52,17 @@ def _iter_containers(value: object) -> Iterator[Collection[object]]:
         yield from (value.keys(), value.values())
     elif isinstance(value, CONTAINERS):
         yield value
-    elif isinstance(value, nn.Module):
-        for attribute in vars(value).values():  # its parameters, buffers, children and hooks
+    elif _may_have_changing_attributes(value):
+        attributes = getattr(value, "__dict__", {})
+        yield attributes.values()
+        for attribute in attributes.values():  # such as the buffers of a module, whose own code is not read
             if isinstance(attribute, dict):
                 yield attribute.values()
-        yield vars(value).values()
-    elif not isinstance(value, type | ModuleType) and get_package(value) not in PURE_PACKAGES | {"gossipsim"}:
-        yield getattr(value, "__dict__", {}).values()
+
+
+def _may_have_changing_attributes(value: object) -> bool:
+    if isinstance(value, type | ModuleType | Tensor):  # the lookups cover the first two
+        return False
+    if isinstance(value, FunctionType):
+        return get_package(value) not in PURE_PACKAGES
+    return isinstance(value, nn.Module) or get_package(value) != "gossipsim"  # our tasks fill caches

@@ -91,6 +91,21 @@ class Noisy(Wide):
         return super().forward(x + 0.1 * torch.randn(x.shape))
 
 
+class Masking(Wide):
+    """It writes to new tensors. In the first steps, that changes none of their values."""
+
+    def __init__(self):
+        super().__init__()
+        nn.init.constant_(self.head.bias, 0.17)
+
+    def forward(self, x):
+        weights, shift = torch.tensor([1.0] * 8), torch.zeros(8)
+        weights.masked_fill_((self.head.bias.abs().max() > 0.2) & (x[0] > 0), 0)
+        x = x + shift
+        shift += 1
+        return super().forward(x * weights + x.new_tensor([0.5]) * shift)
+
+
 def build_frozen():
     model = Wide()
     model.hidden.requires_grad_(False)
@@ -124,6 +139,7 @@ NETWORKS = {
     "unrolled": Network(Unrolled, SEQUENCES),
     "conv1d": Network(build_convolution, SEQUENCES),
     "noise and an unused layer": Network(Noisy),
+    "writes to new tensors": Network(Masking),
     "frozen": Network(build_frozen),
     "own loss": Network(Wide, loss=focal_loss),
     "class weights": Network(Wide, loss=nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 0.5]))),

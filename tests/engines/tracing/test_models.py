@@ -2,6 +2,7 @@
 
 import json
 import sys
+from dataclasses import dataclass
 from functools import partial
 
 import pytest
@@ -133,7 +134,19 @@ class WrapsWeight(Wide):
         return super().forward(x * nn.Parameter(self.hidden.weight.detach()).mean(0))
 
 
+class Averages(Wide):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(8))
+
+    def forward(self, x):
+        if self.training:
+            self.register_buffer("mean", 0.5 * self.mean + 0.5 * x.mean(0))
+        return super().forward(x - self.mean)
+
+
 UNTRACEABLE = {
+    "changes the attributes": Network(Averages),
     "reads the values": Network(Branching),
     "depends on values": Network(Selecting),
     "reads the values of a tensor": Network(Packing, SEQUENCES),
@@ -166,15 +179,21 @@ def test_a_trace_with_other_bits_is_never_used(replays, monkeypatch):
     assert "other results than plain PyTorch" in describe_engine(run)
 
 
+@dataclass(slots=True)
+class Settings:
+    factor: float = 1.0
+
+
 class WeightedLoss:
     """It reads one value of each kind that other code may change."""
 
     def __init__(self):
         self.factor, self.settings, self.weights = 1.0, {"factor": 1.0}, torch.ones(3)
+        self.slots = Settings()
         self.table = torch.ones(2).numpy()
 
     def __call__(self, output, target):
-        factor = self.factor * self.settings["factor"] * float(self.table[0]) * FACTOR
+        factor = self.factor * self.settings["factor"] * float(self.table[0]) * FACTOR * self.slots.factor
         return factor * functional.cross_entropy(output, target, self.weights.square())
 
 
@@ -182,6 +201,7 @@ FACTOR = 1.0
 
 CHANGES = {
     "attribute": lambda loss, built: setattr(loss, "factor", 2.0),
+    "slot": lambda loss, built: setattr(loss.slots, "factor", 2.0),
     "dict": lambda loss, built: loss.settings.update(factor=2.0),
     "tensor": lambda loss, built: loss.weights.data[2].fill_(3.0),
     "new tensor": lambda loss, built: setattr(loss, "weights", torch.tensor([1.0, 2.0, 3.0])),
