@@ -112,8 +112,9 @@ def _import_lazily(module: str) -> Any:
     if module in sys.modules:
         return import_module(module)
     from gossipsim.spec.caller import recommend_wsl, undo_import_effects
+    from gossipsim.utils.freed_memory import reduce_garbage_collection
 
-    with undo_import_effects(), recommend_wsl():
+    with undo_import_effects(), recommend_wsl(), reduce_garbage_collection():
         imported = import_module(module)
         dir(imported)  # a package with lazy exports imports them now, while their effects can be undone
         return imported

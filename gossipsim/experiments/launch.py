@@ -158,8 +158,9 @@ def launch(
         # Plan and check: expand the configuration into runs, and try their parts. Nothing is written.
         plan, issues = planned or make_plan(options)
 
-        from gossipsim.experiments.execution.stage import begin_launch
-        from gossipsim.experiments.execution.warnings import WarningReporter
+        with reduce_garbage_collection():
+            from gossipsim.experiments.execution.stage import begin_launch
+            from gossipsim.experiments.execution.warnings import WarningReporter
 
         hiding.enter_context(hide_warnings(plan.ignore_warnings))
         warnings = WarningReporter(console, options.render, to_python=planned is None and not options.owns_process)

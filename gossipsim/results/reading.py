@@ -75,6 +75,7 @@ from gossipsim.spec.config.shipped import RESULTS_PREFIX, find_builtin_results
 from gossipsim.spec.introspection.own_code import iter_class_paths
 from gossipsim.spec.stored_paths import GIVEN
 from gossipsim.utils.containers import get_nested, group_by, split_names
+from gossipsim.utils.freed_memory import reduce_garbage_collection
 from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.processes import Process
 from gossipsim.utils.spelling import PYTHON, spell_option, use_spelling
@@ -348,7 +349,8 @@ class Results:
         Raises:
             ValueError: for a metric or a counter that no run has recorded, or panels of a setting that is not swept.
         """
-        from gossipsim.results.report.figures.user_axes import plot
+        with reduce_garbage_collection():
+            from gossipsim.results.report.figures.user_axes import plot
 
         options = {"best_so_far": best_so_far, "panels": panels, "candidates": candidates, "final": final}
         return plot(self, metric, x, ax, colors=colors, records=records, figure=figure, **options)

@@ -27,7 +27,6 @@ from typing import Literal
 
 import numpy as np
 import torch
-from filelock import FileLock
 from torch import Tensor
 
 from gossipsim.spec.signature import keeps_arguments
@@ -173,6 +172,8 @@ def ensure_dataset(
         raise MissingDataError(_format_missing_data(name, root, str(error))) from None
     try:
         root.mkdir(parents=True, exist_ok=True)
+        from filelock import FileLock
+
         with FileLock(root / f".{name}.lock"):
             if is_present(root):
                 return
