@@ -27,6 +27,7 @@ Executors
     parallel_calls    whether a call from Python may use several cores
     local             this machine
     long_runs         moves a long run from the caller's process to the free cores
+    compiling         compiles kernels on a second core
     torchrun          the ranks of a torchrun job
     slurm             Slurm jobs
     post_mortem       the debugger of --debug

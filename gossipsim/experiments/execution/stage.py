@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import import_module
@@ -13,8 +13,10 @@ from typing import Any, NamedTuple
 from rich.console import Console
 
 from gossipsim.experiments.builder.inputs import has_complete_key
+from gossipsim.experiments.builder.tasks import task_key
 from gossipsim.experiments.execution.choice import choose_experiment, follow_restart, list_experiments
 from gossipsim.experiments.execution.code_folder import store_code
+from gossipsim.experiments.execution.compiling import compile_on_second_core
 from gossipsim.experiments.execution.decisions import (
     Decision,
     describe_stored_work,
@@ -76,7 +78,7 @@ from gossipsim.utils.torch_private import defer_compiler
 from gossipsim.world.failure import Failure
 
 _FEW_RANKS = 4
-"""Up to this many ranks of a single run import sympy themselves, if their engine needs it."""
+"""Up to this many ranks per run import sympy themselves, if their engine needs it and they are forked once."""
 
 
 class Beginning(NamedTuple):
@@ -238,7 +240,8 @@ class Stage:
                     observer = ObserverGroup(observer, idle_cores)
                     if self._may_move_runs(executor, pending):
                         executor = LongRunExecutor(partial(self._note_move, idle_cores))
-                executor.execute(pending, observer, find_more)
+                with compile_on_second_core() if self._may_fork(pending) else nullcontext():
+                    executor.execute(pending, observer, find_more)
             if pending:  # with the modules that the runs have imported
                 store_code(experiment.plan, experiment.directory, self.module_texts)
         except BaseException as error:
@@ -260,11 +263,21 @@ class Stage:
         executor = LocalExecutor(
             self.options.processes, jobs, raises=self.options.raises, cores=cores, post_mortem=self.post_mortem
         )
-        is_forked = not all(map(executor.runs_in_process, plan.runs))
-        if is_forked and (len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS):
+        if all(map(executor.runs_in_process, plan.runs)):
+            return executor, layout
+        forks_again = plan.has_next_stage or len({(task_key(run), executor.count(run)) for run in plan.runs}) > 1
+        if forks_again or executor.count(plan.runs[0]) > _FEW_RANKS:
             # Some engines import this module. Importing it before the fork is faster than in every rank.
-            import_module("torch.fx.experimental.symbolic_shapes")
+            with reduce_garbage_collection():
+                import_module("torch.fx.experimental.symbolic_shapes")
         return executor, layout
+
+    def _may_fork(self, pending: Sequence[RunEntry]) -> bool:
+        if self.ranks is not None:
+            return False
+        if self.options.may_add_processes:
+            return may_add_processes([entry.run for entry in pending])
+        return (self.options.processes, self.options.jobs) != (1, 1)
 
     def _may_move_runs(self, executor: LocalExecutor, pending: Sequence[RunEntry]) -> bool:
         is_open = self.options.may_add_processes and executor.jobs == 1

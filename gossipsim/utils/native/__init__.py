@@ -11,7 +11,16 @@ numba compiles a function when a machine first needs it, in a second or two. The
 later processes load it in milliseconds, without numba. Forked processes inherit it.
 """
 
-from gossipsim.utils.native.function import Code, Floats, Integers, Native, ShortIntegers, native, vector_width
+from gossipsim.utils.native.function import (
+    Code,
+    Floats,
+    Integers,
+    Native,
+    ShortIntegers,
+    listen_for_compilation,
+    native,
+    vector_width,
+)
 from gossipsim.utils.native.intrinsics import LANES, power_of_two, registers
 from gossipsim.utils.native.program import Address, NotCompiled, Program
 
@@ -25,6 +34,7 @@ __all__ = [
     "NotCompiled",
     "Program",
     "ShortIntegers",
+    "listen_for_compilation",
     "native",
     "power_of_two",
     "registers",

@@ -21,9 +21,9 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 import torch
-from filelock import FileLock, Timeout
 
 from gossipsim.utils.cache_folder import get_cache_folder
+from gossipsim.utils.freed_memory import reduce_garbage_collection
 from gossipsim.utils.named_warnings import WarningText, issue_warning
 
 if TYPE_CHECKING:
@@ -106,7 +106,9 @@ class Native:
 
     def _compile_once(self, dtype: torch.dtype, name: str, machine: Machine, file: CodeFile) -> bytes:
         """Compiles the function, or waits for another process that is compiling it."""
-        with file.hold_lock():
+        for listener in _listeners:
+            listener(self, dtype)
+        with file.hold_lock(), reduce_garbage_collection():
             code = file.read()
             if code is None:
                 from gossipsim.utils.native.numba_frontend import function_to_ir
@@ -116,6 +118,19 @@ class Native:
                 code = machine.compile_ir(ir)
                 file.write(code)
         return code
+
+
+_listeners: list[Callable[[Native, torch.dtype], None]] = []
+
+
+@contextmanager
+def listen_for_compilation(listener: Callable[[Native, torch.dtype], None]) -> Iterator[None]:
+    """A context that calls `listener` with each function whose machine code is not in the cache, and with its type."""
+    _listeners.append(listener)
+    try:
+        yield
+    finally:
+        _listeners.remove(listener)
 
 
 def _collect_sources(function: Any) -> list[str]:
@@ -190,6 +205,8 @@ class CodeFile:
     @contextmanager
     def hold_lock(self) -> Iterator[None]:
         """A context that only one process of this machine enters at a time, if any folder is writable."""
+        from filelock import FileLock, Timeout
+
         lock = None
         for folder in _list_cache_folders():
             with suppress(OSError, Timeout):
