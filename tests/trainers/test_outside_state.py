@@ -236,10 +236,10 @@ def test_only_what_changes_after_the_first_call_is_reported(layout, train):
     assert train(step, **LAYOUTS[layout]) == {"center", "weight"}
 
 
-def test_a_plain_tensor_of_the_model_gets_a_warning(train):
+def test_a_plain_tensor_that_is_read_as_a_number_gets_a_warning(train):
     def step(model, batch):
         model.center += 1
-        return (model(batch[0]) - model.center).square().mean()
+        return (model(batch[0]) - model.center.item()).square().mean()
 
     model = build_model()
     model.center = torch.zeros(1)
