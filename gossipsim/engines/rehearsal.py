@@ -66,7 +66,9 @@ class RowsRehearsal(Engine):
             self.steps += len(rows)
             self._X.lerp_(self._centers, LEARNING_RATE)
         else:
-            self.step(rows, self._X - self._centers)
+            self.steps += len(rows)
+            index = list(rows)
+            self._X[index] -= LEARNING_RATE * (self._X[index] - self._centers[index])
 
     def _count_gradients(self, rows: Sequence[int]) -> None:
         self.gradient_evals += len(rows)

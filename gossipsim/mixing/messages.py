@@ -105,13 +105,18 @@ class Encoder:
         self._checked: set[type] = set()
 
     def encode(
-        self, X: Tensor, compressor: Compressor, shapes: Shapes, streams: Sequence[torch.Generator]
+        self,
+        X: Tensor,
+        compressor: Compressor,
+        shapes: Shapes,
+        streams: Sequence[torch.Generator],
+        only: Sequence[int] | None = None,
     ) -> Compressed:
-        """The messages of the rows X (n, d), each with its own random stream."""
+        """The messages of the rows X (n, d), or of those at the positions `only`, each with its own random stream."""
         rows, wire = torch.empty_like(X), self.get_format(X, compressor, shapes)
         data = X.new_empty(len(X), 0 if wire is None else wire.nbytes, dtype=torch.uint8)
         nbytes = compressor.nbytes(X.shape[1], X.element_size(), shapes)
-        for k, stream in enumerate(streams):
+        for k, stream in zip(range(len(X)) if only is None else only, streams, strict=True):
             row = X[k]
             if row.data_ptr() % _ALIGNMENT or not row.is_contiguous():
                 row = row.clone(memory_format=torch.contiguous_format)
@@ -188,14 +193,15 @@ class Compression:
     get_stream: Callable[[int], torch.Generator]
     used: set[str] = field(default_factory=set)
 
-    def __call__(self, X: Tensor) -> Compressed:
-        """The messages of the rows X (n, width)."""
+    def __call__(self, X: Tensor, *, only: Sequence[int] | None = None) -> Compressed:
+        """The messages of the rows X (n, width). With the positions `only`, the other rows are undefined."""
         self.used.add("compression")
         copies, rest = divmod(X.shape[1], sum(shape.numel() for shape in self.shapes))
         shapes = [torch.Size([X.shape[1]])] if rest else [*self.shapes] * copies
         if (copies, rest) != (1, 0) and not self._shrinks(X, shapes):
             return Compressed(X, row_bytes(X))
-        return self.encoder.encode(X, self.compressor, shapes, [self.get_stream(k) for k in range(len(X))])
+        senders = range(len(X)) if only is None else only
+        return self.encoder.encode(X, self.compressor, shapes, [self.get_stream(k) for k in senders], only)
 
     def compress_entries(self, k: int, values: Tensor) -> Compressed:
         """The message of hosted node k, from the entries (1, count) in its mask."""

@@ -18,6 +18,7 @@ from functools import partial
 import numpy as np
 import scipy.sparse as sp
 import torch
+from numpy.typing import ArrayLike
 
 from gossipsim.mixing.averaging import Answer, Average, Combine, Weights
 from gossipsim.mixing.conservation import CHECK_EVERY
@@ -31,6 +32,7 @@ from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
 from gossipsim.mixing.state import MixState, RoundState
 from gossipsim.network import Collective, Mask, Matrix
 from gossipsim.network.clock import Seconds
+from gossipsim.network.pair_events import PairEvent
 from gossipsim.network.spectrum import as_matrix
 from gossipsim.utils.streams import draws
 from gossipsim.world import World
@@ -57,6 +59,9 @@ class Mix(MixState):
             `rows` and the `nbytes` of one message. Exchanges send a `Compressed` as it is. None without a compressor.
         compresses: Whether messages are compressed. A single node sends no messages.
         clock: The simulated time of all nodes, a `gossipsim.network.Clock`. None unless `network.links` has durations.
+        working: Boolean mask (N,) of the clients that have been sent a model, and whose result has not arrived.
+        event_time: The time of the latest `next_arrival` or `next_pair`, in simulated seconds. Without simulated time,
+            its unit is the mean time of a trip or a gradient.
         buffer_bytes: The bytes that averaged buffers add to the round's first message. Exchanges charge them to the
             clock, so only a strategy that advances the clock itself needs them.
     """
@@ -493,10 +498,7 @@ class Mix(MixState):
         if self.server_collective is not None:
             self.charge_all_reduce(self.present, row_bytes(_get_rows(X)) + extra_bytes, self.server_collective)
         else:
-            nbytes = _count_bytes(X) + extra_bytes
-            self.traffic.count(int(taking_part.sum()), nbytes)
-            if self.clock is not None:
-                self.clock.to_server(taking_part, nbytes + self.buffer_bytes)
+            self._record_uploads(taking_part, _count_bytes(X) + extra_bytes)
 
         if isinstance(combine, ServerCombiner):
             self.used.add("attack")
@@ -529,9 +531,7 @@ class Mix(MixState):
         if isinstance(x, Compressed):
             x = x.rows[0]
         if self.server_collective is None:  # after an all-reduce, every node has the server's state
-            self.traffic.count(int(taking_part.sum()), nbytes)
-            if self.clock is not None:
-                self.clock.from_server(taking_part, nbytes + self._take_buffer_bytes())
+            self._record_downloads(taking_part, nbytes)
 
         # Usually every process has the server's state, and nothing needs to move.
         if self._server_rank is not None:
@@ -581,6 +581,10 @@ class Mix(MixState):
             if self.server_collective is not None:
                 self.charge_all_reduce(taking_part, nbytes, self.server_collective, departures)
                 return wait()
+            if self.arrivals.is_active:
+                self._record_uploads(taking_part, nbytes)
+                self._record_downloads(taking_part, nbytes)
+                return wait()
             self.traffic.count(2 * int(taking_part.sum()), nbytes)  # uplink and downlink
             if self.clock is not None:
                 self.clock.through_server(taking_part, nbytes, departures)
@@ -602,6 +606,85 @@ class Mix(MixState):
             return None
         attack_draws = partial(draws, self.seed, "attack", self.round)
         return ServerCombiner(own, self.byzantine, rule, attack_draws, model)
+
+    # Asynchronous methods. The order of their events is simulated, so it is the same on every process.
+
+    def next_arrival(self, local_steps: ArrayLike = 1, *, nbytes: int | None = None) -> Mask:
+        """The mask (N,) of the client whose result reaches the server next. Advances the clock to that arrival.
+
+        A client's trip is its download, its computation and its upload. It begins with :meth:`from_server`, which
+        cancels unfinished work. If no client has a model yet, the first call sends one to all. A client that has
+        arrived idles until it gets another one. Compute its steps after this call, and pass its result to
+        :meth:`to_server`; neither takes further time.
+
+        Ties go to the lower node. Without simulated time, the order is random. An absent client arrives once it is
+        back.
+
+        Args:
+            local_steps: The batches that a client computes on a trip: a number, or one for each client (N,). Every
+                gradient or loss counts.
+            nbytes: The size of an upload. Default: one row.
+
+        Raises:
+            ValueError: No client is at work, or a trip takes no time. Later calls raise it if the work of a client
+                differs from `local_steps`.
+        """
+        batches = np.asarray(local_steps, dtype=np.float64)
+        if batches.shape not in ((), (self.nodes,)) or not ((batches > 0) & (batches < np.inf)).all():
+            raise ValueError(f"mix.next_arrival: local_steps must be above 0, or ({self.nodes},) such numbers")
+        if self.server_collective is not None:
+            raise ValueError("mix.next_arrival needs a server, but an all-reduce replaces it; remove `collective`")
+        nbytes = self._choose_bytes("next_arrival", nbytes)
+        arrivals = self.arrivals
+        if not arrivals.is_active:
+            arrivals.activate()
+            if not arrivals.working.any():
+                self._record_downloads(np.ones(self.nodes, dtype=bool), self.model_bytes)
+        client = np.zeros(self.nodes, dtype=bool)
+        client[arrivals.take_next(self.present, batches, nbytes, self.uniform)] = True
+        self.traffic.count(1, nbytes)
+        return client
+
+    @property
+    def working(self) -> Mask:
+        return self.arrivals.working.copy()
+
+    def next_pair(self, *, exchange_rate: float | None = None, nbytes: int | None = None) -> PairEvent:
+        """The next event of asynchronous gossip: the node whose gradient is ready, and its partner. Advances the clock.
+
+        Compute that gradient within `nodes.only(event.finished, events=True)`, and exchange rows with :meth:`swap`.
+        Neither takes further time. Without simulated computing times, the order is random.
+
+        Args:
+            exchange_rate: Makes exchanges events without a gradient, and gradients events without a partner. Each node
+                starts this many exchanges per unit of :attr:`event_time`, at random times, unless it or its partner is
+                still in an exchange. Default: every gradient comes with an exchange.
+            nbytes: The size of each of the two messages. Default: one row.
+        """
+        if exchange_rate is not None and not 0 <= exchange_rate < np.inf:
+            raise ValueError(f"mix.next_pair: exchange_rate must be a finite number >= 0, got {exchange_rate}")
+        nbytes = self._choose_bytes("next_pair", nbytes) + self.buffer_bytes
+        return self.pair_events.draw(self.round, self.matrix, self.present, self.uniform, nbytes, exchange_rate)
+
+    def swap(self, X: torch.Tensor, event: PairEvent) -> torch.Tensor:
+        """A copy of X (n, width) in which the two nodes of an event have each other's rows. Counts their messages."""
+        if event.node == event.partner:
+            return X.clone()
+        senders = np.arange(self.nodes)
+        senders[[event.node, event.partner]] = event.partner, event.node
+        M = sp.csr_array((np.ones(self.nodes), senders, np.arange(self.nodes + 1)), shape=(self.nodes, self.nodes))
+        return self.by(M, X, messages=2)
+
+    @property
+    def event_time(self) -> float:
+        return max(self.arrivals.time, self.pair_events.time)
+
+    def _choose_bytes(self, operation: str, nbytes: int | None) -> int:
+        if nbytes is None:
+            return self.model_bytes
+        if not 0 <= nbytes < np.inf:
+            raise ValueError(f"mix.{operation}: nbytes must be a finite number >= 0, got {nbytes}")
+        return int(nbytes)
 
     # Over a real network, keeping all processes up to date costs traffic that the algorithm does not have. These two
     # methods postpone the update until a record needs it.
@@ -649,7 +732,7 @@ class Mix(MixState):
     def defer(self, update: Callable[[], None]) -> None:
         """Runs a collective update now, or delays it until the next record. A newer update replaces a delayed one."""
         self._deferred = update
-        if not self._can_defer:
+        if not (self._can_defer or (self.idle_rows_lag and not self._loses_messages)):
             self.catch_up()
 
 

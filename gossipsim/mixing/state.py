@@ -25,12 +25,17 @@ from gossipsim.mixing.messages import Compressed
 from gossipsim.mixing.neighborhoods import Neighborhoods
 from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
 from gossipsim.network import Byzantine, Clock, Collective, Delivery, Links, Mask, Matrix, Network, among, messages
+from gossipsim.network.arrivals import Arrivals, Uniform
 from gossipsim.network.clock import Ids, Seconds, rows_sent
-from gossipsim.utils.streams import draws
+from gossipsim.network.pair_events import PairEvents
+from gossipsim.utils.streams import draw_uniform, draws
 from gossipsim.world import World
 
 Products = list[tuple[Matrix, int | None]]
 """The arguments `M` and `messages` of calls of `mix.by`."""
+
+OTHER_UPLOAD = "other upload"
+"""Marks a client that has sent other bytes than `next_arrival` has timed."""
 
 
 @dataclass
@@ -113,6 +118,9 @@ class MixState:
         products: This round's calls of `by`, if the buffers follow them. Otherwise None.
         server_buffers: Moves the buffers of the model with the messages of a server. Its class is in the strategies.
         server_collective: The all-reduce that is charged instead of the messages to a server and back.
+        arrivals, pair_events: The events of an asynchronous server, and of asynchronous gossip.
+        model_bytes: The size of a row of parameters, which is the default size of their messages.
+        uniform: The random numbers of the nodes, for the order of events.
     """
 
     world: World
@@ -137,6 +145,10 @@ class MixState:
     products: Products | None = field(default=None, init=False, repr=False)
     server_buffers: Any = field(default=None, init=False, repr=False)
     server_collective: Collective | None = field(default=None, init=False)
+    arrivals: Arrivals = field(init=False, repr=False)
+    pair_events: PairEvents = field(init=False, repr=False)
+    model_bytes: int = field(default=0, init=False)
+    uniform: Uniform = field(init=False, repr=False)
     _rounds: dict[int, RoundState] = field(default_factory=dict, repr=False)  # by position in the period
 
     # Updates that can wait for `catch_up`; see `Mix.defer` and `Mix.serve_participants_only`.
@@ -155,6 +167,9 @@ class MixState:
         if self.links is not None:
             self.clock = self.links.clock(self.network.nodes, self.seed)
         self.conservation = Conservation(self.world)
+        self.arrivals = Arrivals(self.nodes, self.clock)
+        self.pair_events = PairEvents(self.nodes, self.seed, self.clock)
+        self.uniform = partial(draw_uniform, self.seed, self.nodes, None)
 
     @property
     def nodes(self) -> int:
@@ -319,6 +334,30 @@ class MixState:
         if self.clock is not None:
             self.clock.meet(mask, nbytes + self._take_buffer_bytes(), collective, departures)
 
+    def _record_uploads(self, clients: Mask, nbytes: int) -> None:
+        """Records a message from each of the clients (N,) to a server."""
+        if self.arrivals.is_active:  # their arrivals have counted a message each, and its time
+            further_messages, further_bytes = self.arrivals.upload(clients, nbytes)
+            self.traffic.messages += further_messages
+            self.traffic.bytes_sent += further_bytes
+            return
+        self.arrivals.working &= ~clients
+        self.traffic.count(int(clients.sum()), nbytes)
+        if self.clock is not None:
+            self.clock.to_server(clients, nbytes + self.buffer_bytes)
+
+    def _record_downloads(self, clients: Mask, nbytes: int) -> None:
+        """Records a message from a server to each of the clients (N,)."""
+        self.traffic.count(int(np.count_nonzero(clients)), nbytes)
+        if self.arrivals.is_active:
+            if self.arrivals.has_other_upload(clients):
+                self.used.add(OTHER_UPLOAD)
+            self.arrivals.send(clients, nbytes)
+            return
+        self.arrivals.working |= clients
+        if self.clock is not None:
+            self.clock.from_server(clients, nbytes + self._take_buffer_bytes())
+
     def _take_buffer_bytes(self) -> int:
         """The bytes that buffers add to the time of a message. Only the first message of a round carries them."""
         nbytes = self.buffer_bytes
@@ -362,6 +401,8 @@ class MixState:
             "messages": self.traffic.messages,
             "bytes_sent": self.traffic.bytes_sent,
             "clock": None if self.clock is None else self.clock.state_dict(),
+            "arrivals": self.arrivals.state_dict() if self.arrivals.is_active or self.arrivals.working.any() else None,
+            "pair_events": self.pair_events.state_dict() if self.pair_events.time else None,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -372,6 +413,10 @@ class MixState:
         self.traffic = Traffic(state["messages"], state["bytes_sent"])
         if self.clock is not None:
             self.clock.load_state_dict(state["clock"])
+        if state.get("arrivals") is not None:
+            self.arrivals.load_state_dict(state["arrivals"])
+        if state.get("pair_events") is not None:
+            self.pair_events.load_state_dict(state["pair_events"])
 
 
 def _has_unit_row_sums(W: Matrix) -> bool:

@@ -29,6 +29,8 @@ Links and simulated time
     links         drops, absences and speeds
     durations     models of times and bandwidths
     clock         when each node finishes
+    arrivals      when results reach an asynchronous server
+    pair_events   the events of asynchronous gossip
     speeds        speeds in words
 
 Named sites

@@ -9,7 +9,8 @@
 A node waits for its neighbors only: after k exchanges a straggler has delayed the nodes within k hops. Nobody waits
 for the arrival of a dropped message, but the nodes at both its ends wait until their own messages have left. The clock
 of an absent node is never behind those of all nodes online. Asynchronous algorithms ask for the next node to finish
-instead, and no node waits.
+instead, and no node waits. See :mod:`~gossipsim.network.arrivals` for a server, and
+:mod:`~gossipsim.network.pair_events` for gossip.
 
 **Messages.** m_ij is the travel time of a message of b bytes, one of k_i that node i sends at once in equal shares:
 
@@ -36,6 +37,7 @@ All wait for the slowest node, and a ring is as fast as its narrowest link. Sour
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any, Literal, Protocol
 
@@ -103,12 +105,15 @@ class Clock:
         self.seconds: Seconds = np.zeros(nodes)
         self.server, self.overlaps = 0.0, overlaps
         self._seed, self._compute = seed, compute
-        self._transfers = Transfers(nodes, seed, latency, bandwidth, uplink, downlink, server)
+        self.transfers = Transfers(nodes, seed, latency, bandwidth, uplink, downlink, server)
         self._steps = np.zeros(nodes, dtype=np.int64)
         self._unpaid = np.zeros(nodes)  # batches of the first pass of each node's current step
         self._draws = 0
         self._finish: Seconds | None = None
         self._links_busy: Seconds = np.zeros(nodes)  # end of the last swap on each link
+        self._batch_balance = Balance(nodes)
+        self._step_balance = Balance(nodes)
+        self._is_metering = False  # whether the nodes are charging their work, and not the strategy
 
     def state_dict(self) -> dict[str, Any]:
         """The state for :meth:`load_state_dict`."""
@@ -118,17 +123,21 @@ class Clock:
             "steps": self._steps,
             "unpaid": self._unpaid,
             "draws": self._draws,
-            "exchanges": self._transfers.exchanges,
+            "exchanges": self.transfers.exchanges,
             "finish": self._finish,
             "links_busy": self._links_busy,
+            "batch_balance": self._batch_balance.values,
+            "step_balance": self._step_balance.values,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restores a state returned by :meth:`state_dict`."""
         self.seconds, self.server, self._steps = state["seconds"], state["server"], state["steps"]
-        self._draws, self._transfers.exchanges, self._finish = state["draws"], state["exchanges"], state["finish"]
+        self._draws, self.transfers.exchanges, self._finish = state["draws"], state["exchanges"], state["finish"]
         self._links_busy = state.get("links_busy", self._links_busy)
         self._unpaid = state.get("unpaid", self._unpaid)
+        self._batch_balance.values = state.get("batch_balance", self._batch_balance.values)
+        self._step_balance.values = state.get("step_balance", self._step_balance.values)
 
     @property
     def now(self) -> float:
@@ -151,9 +160,13 @@ class Clock:
         Without overlap, the first pass of a step is added by :meth:`end_step`. A message that is sent in between then
         does not gain from a gradient that is computed during its travel.
 
+        The nodes charge their own work. If a strategy charges that of its events, before or after them, it counts once.
+
         Args:
             in_step: False for a pass that may not belong to any step.
         """
+        if not self._is_metering:
+            batches = self._batch_balance.pay(batches)
         if in_step and not self.overlaps:
             is_first = self._unpaid == 0
             self._unpaid = np.where(is_first, batches, self._unpaid)
@@ -167,7 +180,33 @@ class Clock:
         if not self.overlaps:
             self.seconds[acting] += (self._draw_durations() * self._unpaid)[acting]
             self._unpaid = np.where(acting, 0.0, self._unpaid)
+        if not self._is_metering:
+            acting = self._step_balance.pay(acting) > 0
         self._steps[acting] += 1
+
+    def meter_pass(self, batches: NDArray[np.float64], *, in_step: bool, is_event: bool) -> None:
+        """:meth:`charge` for a pass that the nodes have computed. An event may have been paid for."""
+        if is_event or self._finish is not None:
+            batches = self._batch_balance.spend(batches)
+            in_step = False
+            if not batches.any():
+                return
+        before = None if self._finish is None else self.seconds.copy()
+        self._is_metering = True
+        self.charge(batches, in_step=in_step)
+        self._is_metering = False
+        if self._finish is not None and before is not None:  # further work delays the step that has already begun
+            self._finish += self.seconds - before
+
+    def meter_step(self, acting: Mask, *, is_event: bool) -> None:
+        """:meth:`end_step` for a step that the nodes have taken."""
+        if is_event or self._finish is not None:
+            acting = self._step_balance.spend(acting) > 0
+            if not acting.any():
+                return
+        self._is_metering = True
+        self.end_step(acting)
+        self._is_metering = False
 
     def work(self, acting: Mask) -> None:
         """Adds the duration of a local step with one batch to the acting nodes (N,)."""
@@ -194,7 +233,7 @@ class Clock:
     def _charges_drops(self) -> bool:
         """Whether dropped messages take time. A subclass that times messages itself gets those that arrive."""
         has_own_timing = type(self).exchange is not Clock.exchange or type(self).deliver is not Clock.deliver
-        return self._transfers.limits_senders and not has_own_timing
+        return self.transfers.limits_senders and not has_own_timing
 
     def exchange_with_drops(self, W: Matrix, sent: Matrix | None, nbytes: int, departures: Seconds | None) -> None:
         """:meth:`exchange` in which the messages of `sent` leave, but only those of W arrive. None: all arrive."""
@@ -236,7 +275,7 @@ class Clock:
             departures: Departure times (N,). None: messages leave now.
         """
         sent_at = (self.seconds if departures is None else departures)[senders]
-        np.maximum.at(self.seconds, receivers, self._transfers.draw_arrivals(sent_at, senders, receivers, nbytes))
+        np.maximum.at(self.seconds, receivers, self.transfers.draw_arrivals(sent_at, senders, receivers, nbytes))
 
     def deliver_with_drops(
         self, senders: Ids, receivers: Ids, nbytes: int | Ids, arrives: Mask, departures: Seconds | None = None
@@ -246,7 +285,7 @@ class Clock:
             self.deliver(senders[arrives], receivers[arrives], _select(nbytes, arrives), departures)
             return
         sent_at = (self.seconds if departures is None else departures)[senders]
-        delays, leaving, entering = self._transfers.draw_times(senders, receivers, nbytes)
+        delays, leaving, entering = self.transfers.draw_times(senders, receivers, nbytes)
         times = (_select(delays, arrives), _select(leaving, arrives), _select(entering, arrives))
         arrivals = compute_arrivals(sent_at[arrives], receivers[arrives], times, equal_sizes=np.ndim(nbytes) == 0)
         np.maximum.at(self.seconds, receivers[arrives], arrivals)
@@ -265,20 +304,20 @@ class Clock:
         """
         members = np.flatnonzero(taking_part)
         begin = self.seconds if departures is None else departures
-        end = time_all_reduce(collective, begin[members], members, self._transfers, nbytes)
+        end = time_all_reduce(collective, begin[members], members, self.transfers, nbytes)
         self.seconds[members] = np.maximum(self.seconds[members], end)
 
     def from_server(self, taking_part: Mask, nbytes: int) -> None:
         """The participants (N,) receive the latest result of the server."""
         members = np.flatnonzero(taking_part)
         departures, server = np.maximum(self.seconds[members], self.server), np.full_like(members, len(taking_part))
-        self.seconds[members] = self._transfers.draw_arrivals(departures, server, members, nbytes)
+        self.seconds[members] = self.transfers.draw_arrivals(departures, server, members, nbytes)
 
     def to_server(self, taking_part: Mask, nbytes: int) -> None:
         """The server receives the messages of the participants (N,), who do not wait."""
         members = np.flatnonzero(taking_part)
         server = np.full_like(members, len(taking_part))
-        arrivals = self._transfers.draw_arrivals(self.seconds[members], members, server, nbytes)
+        arrivals = self.transfers.draw_arrivals(self.seconds[members], members, server, nbytes)
         self.server = float(arrivals.max(initial=self.server))
 
     def through_server(self, taking_part: Mask, nbytes: int, departures: Seconds | None = None) -> None:
@@ -291,21 +330,31 @@ class Clock:
 
     def travel(self, senders: Ids, receivers: Ids, nbytes: int) -> Seconds:
         """Travel time in seconds of messages that leave at the same time, one from each sender to its receiver."""
-        return self._transfers.draw_arrivals(np.zeros(len(senders)), senders, receivers, nbytes)
+        return self.transfers.draw_arrivals(np.zeros(len(senders)), senders, receivers, nbytes)
 
     # --- asynchronous algorithms: every node computes at its own pace ---
+
+    def find_next_finish(self, among: Mask) -> float:
+        """The time at which the first node in `among` (N,) finishes its current step."""
+        return float(self._begin_first_steps()[among].min())
+
+    def _begin_first_steps(self) -> Seconds:
+        if self._finish is None:
+            self._finish = self.seconds + self._draw_durations()
+        return self._finish
 
     def next_to_finish(self, among: Mask) -> int:
         """The node in `among` (N,) that finishes its current step first, ties by the lowest id; advances its clock.
 
         Steps of nodes outside `among` cannot end earlier than this one.
         """
-        if self._finish is None:
-            self._finish = self.seconds + self._draw_durations()
-        node = int(np.argmin(np.where(among, self._finish, np.inf)))
-        self._finish[~among] = np.maximum(self._finish[~among], self._finish[node])
-        self.seconds[node] = max(self.seconds[node], self._finish[node])
+        finish = self._begin_first_steps()
+        node = int(np.argmin(np.where(among, finish, np.inf)))
+        finish[~among] = np.maximum(finish[~among], finish[node])
+        self.seconds[node] = max(self.seconds[node], finish[node])
         self._steps[node] += 1
+        self._batch_balance.values[node] += 1
+        self._step_balance.values[node] += 1
         return node
 
     def begin(self, node: int) -> None:
@@ -321,19 +370,51 @@ class Clock:
         pair = np.array([node, other])
         busy = self._links_busy if self.overlaps else self.seconds
         start = max(self.seconds[node], busy[pair].max())
-        delays, leaving, entering = self._transfers.draw_times(pair, pair[::-1], nbytes)
+        delays, leaving, entering = self.transfers.draw_times(pair, pair[::-1], nbytes)
         transfer_times = np.maximum(leaving, entering)
         end = start + np.max(delays + transfer_times)
         busy[pair] = start + np.max(transfer_times) if self.overlaps else end
         self.seconds[node] = end
 
-    def _draw_durations(self) -> Seconds:
+    def draw_work(self, members: Ids, batches: NDArray[np.float64]) -> Seconds:
+        """The seconds that these nodes (k,) will need for their next batches (k,), one per step. No time passes."""
+        seconds = np.zeros(len(members))
+        for step in range(math.ceil(batches.max())):
+            seconds += self._draw_durations(step)[members] * np.clip(batches - step, 0, 1)
+        return seconds
+
+    def arrive(self, node: int, time: float, batches: float) -> None:
+        """The result of `node`, from this number of batches, reaches the server at a time."""
+        self.server = time
+        self.seconds[node] = time
+        self._steps[node] += math.ceil(batches)
+
+    def _draw_durations(self, steps_ahead: int = 0) -> Seconds:
         rng = draws(self._seed, "compute", self._draws)
         self._draws += 1
         if self._compute is None:
             return np.zeros(len(self.seconds))
-        durations = self._compute.of_nodes(self._steps, rng)
+        durations = self._compute.of_nodes(self._steps + steps_ahead, rng)
         return check_model_values("compute", durations, len(self.seconds), durations >= 0)
+
+
+class Balance:
+    """The work that a strategy has charged to each node, minus the work of its events. The first of both takes time."""
+
+    def __init__(self, nodes: int) -> None:
+        self.values = np.zeros(nodes)
+
+    def pay(self, amounts: NDArray[Any]) -> NDArray[np.float64]:
+        """Adds a charge (N,) of the strategy. Returns the part that no event has been charged for."""
+        remaining: NDArray[np.float64] = np.maximum(amounts + np.minimum(self.values, 0), 0)
+        self.values = self.values + amounts
+        return remaining
+
+    def spend(self, amounts: NDArray[Any]) -> NDArray[np.float64]:
+        """Subtracts the work (N,) of an event. Returns the part that the strategy has not charged."""
+        remaining: NDArray[np.float64] = np.maximum(amounts - np.maximum(self.values, 0), 0)
+        self.values = self.values - amounts
+        return remaining
 
 
 def _select(values: Any, messages: Mask) -> Any:
@@ -371,6 +452,18 @@ class Transfers:
     def limits_senders(self) -> bool:
         """Whether a message takes time to leave a node."""
         return self._bandwidth is not None or self._uplink is not None
+
+    @property
+    def limits_bandwidth(self) -> bool:
+        """Whether the time of a message depends on its size."""
+        return self.limits_senders or self._downlink is not None or self._server_width is not None
+
+    def draw_server_time(self, nbytes: int) -> float:
+        """The seconds for which these outgoing bytes occupy the link of the server."""
+        if self._uplink is None and self._server_width is None:
+            return 0.0
+        rng = draws(self._seed, "server link", self.exchanges)
+        return float(nbytes / self._draw_bandwidths("uplink", self._uplink, self.exchanges, rng)[-1])
 
     def draw_times(self, senders: Ids, receivers: Ids, nbytes: float | Ids) -> Times:
         """Times of messages that are sent at once, each as if it were the only one that its receiver gets.

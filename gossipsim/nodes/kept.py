@@ -63,7 +63,11 @@ class KeptState:
 
     def read_server(self) -> dict[str, Tree]:
         """The state of the server, for a checkpoint."""
-        return {"server": self.server, "server_outer": [optimizer.state_dict() for optimizer in self.server_optimizers]}
+        optimizers = [optimizer.state_dict() for optimizer in self.server_optimizers]
+        state: dict[str, Tree] = {"server": self.server, "server_outer": optimizers}
+        if self.records.samples:
+            state["samples"] = {name: list(summary) for name, summary in self.records.samples.items()}
+        return state
 
     def load_server(self, state: Tree) -> None:
         """Restores a result of :meth:`read_server` in place, because the strategy may hold the vectors since `init`."""
@@ -71,6 +75,7 @@ class KeptState:
             self.provide_vector(name, len(vector), vector.dtype).copy_(vector)
         for optimizer, tree in zip(self.server_optimizers, state.get("server_outer", []), strict=True):
             optimizer.load_state_dict(tree)
+        self.records.samples = {name: tuple(summary) for name, summary in state.get("samples", {}).items()}
 
 
 # The numbers that a strategy has passed to `nodes.record` since the last evaluation.
@@ -81,10 +86,12 @@ class Records:
 
     Attributes:
         reserved: The names of the run's other metrics.
+        samples: The count, the sum and the maximum of each series of a server. They are the same on every process.
     """
 
     def __init__(self) -> None:
         self.reserved: Collection[str] = ()
+        self.samples: dict[str, tuple[int, float, float]] = {}
         self._values: dict[str, dict[int, float]] = {}  # by name and position of the node
 
     def check_names(self, names: Iterable[str]) -> None:
@@ -99,6 +106,21 @@ class Records:
         """Stores the entries `rows` of the hosted nodes' values."""
         self.check_names([name])
         self._values.setdefault(name, {}).update((k, values[k]) for k in rows)
+
+    def add_sample(self, name: str, value: float) -> None:
+        """Adds a number to a series of a server, such as the delay of a result."""
+        self.check_names([f"{name}_mean", f"{name}_max"])
+        value = float(value)
+        count, total, largest = self.samples.get(name, (0, 0, value))
+        self.samples[name] = count + 1, total + value, max(largest, value)
+
+    def take_summaries(self) -> dict[str, float]:
+        """Removes all series, and returns their metrics `name_mean` and `name_max`."""
+        metrics: dict[str, float] = {}
+        for name, (count, total, largest) in self.samples.items():
+            metrics |= {f"{name}_mean": total / count, f"{name}_max": largest}
+        self.samples = {}
+        return metrics
 
     def take(self) -> list[tuple[str, int, float]]:
         """Removes all values, and returns them as (name, position of the node, value)."""

@@ -42,6 +42,7 @@ from gossipsim.engines.supervisor import EngineSupervisor
 from gossipsim.engines.tracing.watch import TraceWatch
 from gossipsim.mixing.messages import Compressed, Compression, Encoder
 from gossipsim.network import Clock, Mask
+from gossipsim.network.arrivals import Arrivals
 from gossipsim.nodes.buffers import fill_buffers, read_rows
 from gossipsim.nodes.hosted import HostedModels
 from gossipsim.nodes.kept import KeptState, Records
@@ -50,7 +51,7 @@ from gossipsim.nodes.resumable import StateSaver
 from gossipsim.nodes.sample import StepSample
 from gossipsim.nodes.step_copies import StepCopies
 from gossipsim.nodes.stepping import StepLedger
-from gossipsim.utils.streams import draws, generator, stream_key
+from gossipsim.utils.streams import draw_uniform, generator, stream_key
 from gossipsim.utils.trees import FindTarget, Tree
 from gossipsim.world import World
 
@@ -120,6 +121,7 @@ class Nodes:
         self._rows = context.X
         self._is_decay_moved = False
         self._keys = None if streams is None else context.keys
+        self.draw_uniform = partial(draw_uniform, recipe.seed, world.nodes, self._keys)
         self._shard_sizes = torch.tensor(list(map(len, shards)), dtype=torch.float64, device="cpu").unsqueeze(1)
 
         # A hook of the trainer: whether the loss of the given step will be read. Reading a loss forces a GPU sync.
@@ -295,6 +297,16 @@ class Nodes:
         self.next_batch()
         self._ledger.end_update()
 
+    def as_one_step(self) -> AbstractContextManager[None]:
+        """A context whose local steps together count as one step of the run, such as an update of a server.
+
+        Raises:
+            ValueError: Under `Decentralized`, where your loop counts the steps.
+        """
+        if self.engine.get_users_model() is not None:
+            raise ValueError("nodes.as_one_step joins steps that your loop counts one by one; use gs.train")
+        return self._ledger.count_as_one_step()
+
     def next_batch(self) -> None:
         """Makes the nodes draw a new sample within the step, for methods that average over several batches."""
         self._ledger.sample.end(self._ledger.list_acting_rows(), self.step_clock.round)
@@ -451,10 +463,7 @@ class Nodes:
 
     def read_buffers(self) -> torch.Tensor:
         """The `shared_buffers` of each hosted node, such as BatchNorm's statistics: a new matrix (n, b) of float64."""
-        if not (self.shared_buffers and len(self)):
-            return self.X.new_zeros(len(self), self.buffer_width, dtype=torch.float64)
-        by_node = self.engine.select_buffers(self._ledger.all_rows, self.shared_buffers)
-        return read_rows(by_node, self._models.buffer_sizes).to(self.X.device)
+        return self.read_buffers_of(self._ledger.all_rows)
 
     def write_buffers(self, B: torch.Tensor) -> None:
         """Sets the `shared_buffers` of the nodes that take part to their rows of B (n, b), or all to one row (b,).
@@ -554,8 +563,7 @@ class Nodes:
 
         Identical on every rank. For random choices of an algorithm, such as participation and pairing.
         """
-        numbers = draws(self.recipe.seed, purpose, index).random(self.world.nodes)
-        return numbers if self._keys is None else numbers[self._keys]
+        return self.draw_uniform(purpose, index)
 
     # All nodes
 
@@ -574,6 +582,13 @@ class Nodes:
             raise ValueError(f"record: {name} must be ({len(self)},), one per hosted node, not {tuple(numbers.shape)}")
         self.records.add(name, self._ledger.list_acting_rows(), numbers.tolist())
 
+    def record_sample(self, name: str, value: float) -> None:
+        """Adds a number that is the same on every process to a series, such as the delays at a server.
+
+        The next evaluation records the mean and the maximum since the previous one, as `name_mean` and `name_max`.
+        """
+        self.records.add_sample(name, value)
+
     def only(self, chosen: Mask | torch.Tensor, *, events: bool = False) -> AbstractContextManager[None]:
         """A context in which oracles and `apply` affect only the chosen nodes.
 
@@ -583,7 +598,7 @@ class Nodes:
             chosen: Boolean mask (N,) of all nodes, identical on every process. Or a mask (n,) of the hosted nodes, for
                 decisions that each node takes itself; the call is then collective, like :meth:`any`.
             events: Count a step of k of the n online nodes as k/n of a step, for asynchronous algorithms. By default it
-                is a whole step, which the others miss. The strategy then advances the simulated clock itself.
+                is a whole step, which the others miss. Either way, the work takes simulated time once.
 
         Raises:
             ValueError: The mask has the wrong shape.
@@ -691,6 +706,12 @@ class Nodes:
     def get_named_rows(self) -> dict[str, torch.Tensor]:
         return {self.PARAMETERS: self.X} | self._kept.rows
 
+    def read_buffers_of(self, rows: Sequence[int]) -> torch.Tensor:
+        if not (self.shared_buffers and rows):
+            return self.X.new_zeros(len(rows), self.buffer_width, dtype=torch.float64)
+        by_node = self.engine.select_buffers(rows, self.shared_buffers)
+        return read_rows(by_node, self._models.buffer_sizes).to(self.X.device)
+
     def holds_anywhere(self, condition: bool) -> bool:  # on any process that hosts a node; collective
         return bool(self.world.share_numbers(torch.full((len(self), 1), condition, device="cpu")).any())
 
@@ -727,6 +748,9 @@ class Nodes:
 
     def charge_work_to(self, clock: Clock) -> None:
         self._ledger.charge_work_to(clock)
+
+    def report_work_to(self, arrivals: Arrivals) -> None:
+        self._ledger.arrivals = arrivals
 
     def without(self, absent: Mask) -> AbstractContextManager[None]:
         return self._ledger.leave_out(absent, self.get_named_rows)

@@ -284,8 +284,8 @@ class SharedNodes(Nodes):
     def learning_rates(self, *, allow_zero: bool = False) -> Tensor:
         return self._narrow(self._whole.learning_rates(allow_zero=allow_zero))
 
-    def read_buffers(self) -> Tensor:
-        return self._whole.read_buffers()
+    def read_buffers_of(self, rows: Sequence[int]) -> Tensor:
+        return self._whole.read_buffers_of(rows)
 
     def write_buffers(self, B: Tensor) -> None:
         self._whole.write_buffers(B)

@@ -45,8 +45,8 @@ class RehearsalNodes(Nodes):
             counts["lmo_calls"] += self.engine.steps * optimizer.lmo_calls_per_step
         return counts
 
-    def read_buffers(self) -> Tensor:
-        return self.X.new_zeros(len(self), self.buffer_width, dtype=torch.float64)
+    def read_buffers_of(self, rows: Sequence[int]) -> Tensor:
+        return self.X.new_zeros(len(rows), self.buffer_width, dtype=torch.float64)
 
     def write_buffers(self, B: Tensor) -> None:
         pass
@@ -84,9 +84,14 @@ class _CountingEncoder(Encoder):
     """Gives messages their compressed size, and leaves their values alone."""
 
     def encode(
-        self, X: Tensor, compressor: Compressor, shapes: Shapes, streams: Sequence[torch.Generator]
+        self,
+        X: Tensor,
+        compressor: Compressor,
+        shapes: Shapes,
+        streams: Sequence[torch.Generator],
+        only: Sequence[int] | None = None,
     ) -> Compressed:
-        return Compressed(X.clone(), compressor.nbytes(X.shape[1], X.element_size(), shapes))
+        return Compressed(X.clone() if only is None else X, compressor.nbytes(X.shape[1], X.element_size(), shapes))
 
 
 class _IdleOracles(Oracles):

@@ -69,6 +69,7 @@ class StepClock:
         total: Total number of steps. Early stopping lowers it.
         last_exchange: The step at which the last round ends early, with its exchange. Infinite if that round is cut off
             before its exchange.
+        last_round: The round with which a budget ends. The events of an unfinished step then count as the last step.
         is_within_round: Whether a round has begun and not ended. It stays true if the run ends within a round.
         has_applied: Whether the optimizers have stepped since this clock was created.
         closing_steps: The steps after which a round is expected to end with a gradient, or None.
@@ -86,6 +87,7 @@ class StepClock:
         self.round = 0
         self.total: float = math.inf
         self.last_exchange: float = math.inf
+        self.last_round: int | None = None
         self.phase = Phase.BETWEEN
         self.stepping = Stepping.UNKNOWN
         self.is_within_round = False
@@ -110,6 +112,7 @@ class StepClock:
         # Usually each update is a step. See `count_events` and `count_as_one_step` for the exceptions.
         self._events = 0
         self._events_per_step = 0
+        self._has_event = False  # in this round
         self._joins_updates = False
 
     def detach(self) -> None:
@@ -186,12 +189,13 @@ class StepClock:
             self._undo_closing()
             raise OutOfSteps
         self.phase = Phase.BETWEEN
-        if self._events_per_step:
+        if self._events_per_step and not self._joins_updates:
+            self._has_event |= acting > 0
             self._events += acting
             if self._events < self._events_per_step:
                 return
             self._events -= self._events_per_step
-        elif self.watcher is not None:
+        elif self.watcher is not None and not self.counts_events:
             self.watcher.after_update()
         if not self._joins_updates:
             self._count_step()
@@ -204,6 +208,11 @@ class StepClock:
     def counts_events(self) -> bool:
         """Whether the update of one node is only a part of a step."""
         return self._events_per_step > 0
+
+    @property
+    def has_partial_step(self) -> bool:
+        """Whether there have been events since the last step."""
+        return self._events > 0
 
     @contextmanager
     def count_events(self, per_step: int) -> Iterator[None]:
@@ -231,6 +240,7 @@ class StepClock:
         self.round = number
         self.is_within_round = True
         self._first_step = self.step
+        self._has_event = False
 
     @property
     def knows_stepping(self) -> bool:
@@ -244,7 +254,7 @@ class StepClock:
             only_initializes: Whether the strategy keeps state and has left the rows alone. Called only while
                 :attr:`knows_stepping` is false.
         """
-        if self.step > self._first_step or self.has_applied:
+        if self.step > self._first_step or self.has_applied or self._has_event:
             if self.stepping is Stepping.BY_ROUND:
                 self.warning = (
                     f"the rounds of {self.strategy_name} before its first nodes.apply or nodes.end_step count as steps "
@@ -277,12 +287,15 @@ class StepClock:
         if self.phase is Phase.UNDECIDED:  # the query belonged to the exchange
             self.phase = Phase.BETWEEN
             self._has_early_batch = True
+        if self.has_partial_step and self.round == self.last_round and self.step + 1 == self.total:
+            self._events = 0
+            self._count_step()
         steps = self.step - self._first_step
         if steps:
             self._idle_rounds = 0
             self.closing_steps = None if self._is_step_unseen else steps
             return
-        self._idle_rounds += 1
+        self._idle_rounds = 0 if self._has_event else self._idle_rounds + 1
         if self._idle_rounds == MAX_IDLE_ROUNDS:
             raise ValueError(
                 f"{self.strategy_name} took no step in {self._idle_rounds} rounds; a round must call nodes.apply(G) or "

@@ -16,6 +16,7 @@ from gossipsim.engines.first_step import may_hide_closure
 from gossipsim.engines.node import needs_closure
 from gossipsim.engines.queries import CHOSEN, Data, Query
 from gossipsim.network import Clock, Mask
+from gossipsim.network.arrivals import Arrivals
 from gossipsim.nodes.buffers import list_running_statistics
 from gossipsim.nodes.hosted import HostedModels
 from gossipsim.nodes.objective import ObjectiveOracles
@@ -40,6 +41,7 @@ class StepLedger:
         oracle_requests: Calls of all oracles by the strategy in this process, since the run has started or resumed.
         used: The operations that the strategy has called, among those that give a setting its effect.
         acting: Mask (N,) of the nodes that take part.
+        arrivals: The trips to an asynchronous server. Once they have begun, they include the time of all work.
         copies: Copies of the nodes for a debugger, if one has asked for them.
         hides_gradients: Whether the current update has computed its own gradients, as `descend` does.
     """
@@ -61,6 +63,7 @@ class StepLedger:
         self._has_gradient = Problem(context.task).has_gradient
         self._finds_gradient = Problem(context.task).finds_gradient
         self._work: WorkMeter | None = None
+        self.arrivals: Arrivals | None = None
         self.copies: StepCopies | None = None
         self.hides_gradients = False
 
@@ -96,8 +99,19 @@ class StepLedger:
         acting = self.acting
         clock.end_update(len(acting) if acting is self._all_acting else int(np.count_nonzero(acting)))
         self._context.finiteness.step = clock.step + 1
-        if self._work is not None and not clock.counts_events:
-            self._work.end_update(self.acting)
+        if self._work is None:
+            return
+        if (closures := self._work.price_closures()) is not None:
+            self._charge(closures, in_step=True)
+        if self.arrivals is None or not self.arrivals.is_active:
+            self._work.clock.meter_step(acting, is_event=clock.counts_events)
+
+    @contextmanager
+    def count_as_one_step(self) -> Iterator[None]:
+        """A context whose updates together are one step."""
+        with self.clock.count_as_one_step():
+            yield
+        self._context.finiteness.step = self.clock.step + 1
 
     @contextmanager
     def take_epochs(self, epochs: int) -> Iterator[NDArray[np.int64]]:
@@ -111,11 +125,10 @@ class StepLedger:
         try:
             counts, samples, capacity = self._begin_passes(epochs).T
             pricing = nullcontext() if self._work is None else self._work.price_epochs(samples, capacity)
-            with self.clock.count_as_one_step(), pricing:
+            with self.count_as_one_step(), pricing:
                 yield counts.copy()
         finally:
             batches.min_last_batch = None
-        self._context.finiteness.step = self.clock.step + 1
 
     def _begin_passes(self, epochs: int) -> NDArray[np.int64]:
         """Begins the passes of the acting nodes. Returns the batches, samples and capacity of all nodes, (N, 3)."""
@@ -147,17 +160,26 @@ class StepLedger:
         self._work = WorkMeter(clock, self._context, self._models.world, self.objective, has_closures=has_closures)
 
     def count_pass(self, oracle: str, data: Data | int, *, in_step: bool = True) -> None:
-        """Counts a pass of the acting nodes over some data or samples. Asynchronous methods keep their own time."""
+        """Counts a pass of the acting nodes over some data or samples."""
         if oracle != "loss" and self._finds_gradient:
             self._has_gradient = Problem(self._context.task).has_gradient
         if oracle != "loss" and not self._has_gradient:
             raise ValueError(f"nodes.{oracle}: the functions have no gradient; write them in torch, or pass it as grad")
         self.used.add(oracle)
         self.oracle_requests += 1
-        if self._work is not None and not self.clock.counts_events:
-            self._work.charge(data, self.acting, in_step=in_step)
+        if self._work is not None:
+            self._charge(self._work.price(data) * self.acting, in_step=in_step)
+        elif self.arrivals is not None and self.arrivals.is_active:  # only a meter knows the sizes of other data
+            self.arrivals.count_work(np.where(self.acting, 1.0 if data == "batch" else np.nan, 0.0))
         if self.copies is not None:
             self.copies.add(self.list_acting_rows() if data == "batch" else [])
+
+    def _charge(self, batches: NDArray[np.float64], *, in_step: bool) -> None:
+        assert self._work is not None
+        if self.arrivals is not None and self.arrivals.is_active:
+            self.arrivals.count_work(batches)
+        else:
+            self._work.clock.meter_pass(batches, in_step=in_step, is_event=self.clock.counts_events)
 
     def answer(self, query: Query, *, per_sample: bool = False) -> torch.Tensor:
         """Evaluates and counts `loss`, `hvp`, or `grad` on other data than the batch."""
@@ -246,7 +268,7 @@ class StepLedger:
 
 
 class WorkMeter:
-    """Charges the passes through the model to a simulated clock. Creating it is collective.
+    """Prices the passes through the model for a simulated clock, in batches. Creating it is collective.
 
     Args:
         has_closures: Whether the optimizer evaluates the batch again within its step.
@@ -255,7 +277,7 @@ class WorkMeter:
     def __init__(
         self, clock: Clock, context: EngineContext, world: World, objective: ObjectiveOracles, *, has_closures: bool
     ) -> None:
-        self._clock = clock
+        self.clock = clock
         self._context = context
         self._world = world
         self._objective = objective
@@ -264,23 +286,21 @@ class WorkMeter:
         samples, self._batch_sizes = self._gather_sizes("shard")
         self._prices["shard"] = samples / self._batch_sizes
 
-    def charge(self, data: Data | int, acting: Mask, *, in_step: bool) -> None:
-        """Charges a pass over data or samples to the acting nodes (N,). The first call with "val" is collective."""
+    def price(self, data: Data | int) -> NDArray[np.float64]:
+        """The price (N,) of a pass over data or samples. The first call with "val" is collective."""
         if isinstance(data, int):
-            self._clock.charge(data / self._batch_sizes * acting, in_step=in_step)
-            return
+            return np.asarray(data / self._batch_sizes)
         if data not in self._prices:
             self._prices[data] = self._gather_sizes(data)[0] / self._batch_sizes
-        self._clock.charge(self._prices[data] * acting, in_step=in_step)
+        return self._prices[data]
 
-    def end_update(self, acting: Mask) -> None:
-        """Charges the closures of the optimizers, and ends the step of the acting nodes (N,). Collective."""
-        if self._has_closures:  # their number differs between the nodes, as in a line search
-            calls = self._context.closure_calls
-            (by_node,) = self._gather([[calls.pop(k, 0)] for k in range(len(self._context.ids))], width=1)
-            if by_node.any():
-                self._clock.charge(self._prices["batch"] * by_node)
-        self._clock.end_step(acting)
+    def price_closures(self) -> NDArray[np.float64] | None:
+        """The price (N,) of the closures of the last step; None without any. Collective."""
+        if not self._has_closures:
+            return None
+        calls = self._context.closure_calls  # their number differs between the nodes, as in a line search
+        (by_node,) = self._gather([[calls.pop(k, 0)] for k in range(len(self._context.ids))], width=1)
+        return self._prices["batch"] * by_node if by_node.any() else None
 
     @contextmanager
     def price_epochs(self, samples: NDArray[np.int64], capacity: NDArray[np.int64]) -> Iterator[None]:

@@ -21,9 +21,7 @@ Source: Lian, Zhang, Zhang and Liu, "Asynchronous Decentralized Parallel Stochas
 algorithm 1; the clocks: Boyd, Ghosh, Prabhakar and Shah, "Randomized Gossip Algorithms", IEEE TIT 2006.
 
 Notes:
-    Without simulated time, computing times are independent and exponential with the same mean. So each event belongs to
-    any node with equal probability: the one with the smallest of N uniform numbers, which averages with its neighbor
-    with the smallest number.
+    Without simulated time, each event belongs to any node with equal probability; see `mix.next_pair`.
 
     Independent events are computed together, with bitwise identical results. The state consists of the clock and the
     rows "read".
@@ -36,7 +34,6 @@ import torch
 from scipy import sparse
 
 from gossipsim.mixing import Mix
-from gossipsim.mixing.messages import row_bytes
 from gossipsim.network import Matrix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.strategy import Claims
@@ -67,7 +64,8 @@ class ADPSGD:
         nodes.rows("read")[:] = nodes.X
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        for group in group_events(draw_events(nodes, mix), mix.nodes):
+        events = [mix.next_pair() for _ in range(int(mix.present.sum()))]
+        for group in group_events(((event.node, event.partner) for event in events), mix.nodes):
             self._finish(group, nodes, mix)
 
     def _finish(self, group: list[Event], nodes: Nodes, mix: Mix) -> None:
@@ -80,26 +78,6 @@ class ADPSGD:
                 nodes.X[:] = mix.by(build_pair_matrix(pairs, len(finishing)), nodes.X, messages=2 * len(pairs))
             nodes.apply(G)
         read[:] = torch.where(nodes.hosting(finishing), nodes.X, read)
-
-
-def draw_events(nodes: Nodes, mix: Mix) -> Iterator[Event]:
-    """The events of this round in order. Advances the clock."""
-    present, W, clock = mix.present, mix.matrix, mix.clock
-    mutual = (W * W.T).tocsr()
-    for k in range(int(present.sum())):
-        numbers = nodes.uniform("event", mix.round * mix.nodes + k)
-        if clock is not None and clock.computes:
-            i = clock.next_to_finish(present)
-        else:
-            i = int(np.argmin(np.where(present, numbers, np.inf)))
-        neighbors = mutual.indices[mutual.indptr[i] : mutual.indptr[i + 1]]
-        neighbors = neighbors[neighbors != i]
-        j = int(neighbors[np.argmin(numbers[neighbors])]) if len(neighbors) else i
-        if clock is not None and i != j:
-            clock.swap(i, j, row_bytes(nodes.X) + mix.buffer_bytes)
-        if clock is not None and clock.computes:
-            clock.begin(i)
-        yield i, j
 
 
 def group_events(events: Iterator[Event], nodes: int) -> list[list[Event]]:

@@ -214,7 +214,7 @@ class Evaluator:
                     by_name.setdefault(name, []).append(value)
             nodes.records.check_names(by_name)
             means: MetricValues = {name: compute_mean(np.array(by_name[name])) for name in sorted(by_name)}
-            self._strategy_metrics = nodes.step, means
+            self._strategy_metrics = nodes.step, means | nodes.records.take_summaries()
         return self._strategy_metrics[1]
 
     def _measure_missing(self, mean: torch.Tensor, metrics: MetricValues) -> MetricValues:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import ctypes
 import hashlib
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache
@@ -119,6 +119,12 @@ def draws(seed: int, purpose: str, index: int) -> np.random.Generator:
     # Philox can start anywhere. Draws advance the low words of its counter, so events never overlap.
     bit_generator = np.random.Philox(key=stream_key(seed, None, purpose), counter=[0, 0, index, 0])
     return np.random.Generator(bit_generator)
+
+
+def draw_uniform(seed: int, nodes: int, keys: Sequence[int] | None, purpose: str, index: int) -> NDArray[np.float64]:
+    """A number of :func:`draws` in [0, 1) for each node, (N,). With `keys`, node k gets that of node `keys[k]`."""
+    numbers = draws(seed, purpose, index).random(nodes)
+    return numbers if keys is None else numbers[keys]
 
 
 def draw_permutations(keys: Integers, passes: NDArray[np.integer[Any]], m: int) -> NDArray[np.int64]:

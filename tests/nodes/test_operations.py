@@ -249,7 +249,8 @@ def count_work(work, **recipe):
     clock = Mock()
     nodes.charge_work_to(clock)
     work(nodes)
-    return sum((call.args[0] for call in clock.charge.call_args_list), np.zeros(3)).tolist(), clock.end_step.call_count
+    calls = clock.meter_pass.call_args_list
+    return sum((call.args[0] for call in calls), np.zeros(3)).tolist(), clock.meter_step.call_count
 
 
 def test_work_costs_its_samples_in_batches():
@@ -265,7 +266,7 @@ def test_work_costs_its_samples_in_batches():
     assert count_work(lambda nodes: nodes.descend()) == ([1, 1, 1], 1)
     assert count_work(lambda nodes: nodes.loss(data="val")) == ([1, 2, 3], 0)
     assert count_work(lambda nodes: nodes.repeat_epochs(nodes.descend, 1), batch_size=4) == ([1, 1, 1.5], 2)
-    assert count_work(take_event) == ([0, 0, 0], 0)
+    assert count_work(take_event) == ([0, 1, 0], 1)
     nodes = make_nodes(optimizer=Twice)
     nodes.descend()
     assert count_work(lambda nodes: nodes.descend(), optimizer=Twice) == ([nodes.gradient_evals / 3] * 3, 1)

@@ -12,7 +12,8 @@ import torch
 
 from gossipsim.compression import Compressor
 from gossipsim.mixing import Mix
-from gossipsim.mixing.messages import Compression
+from gossipsim.mixing.messages import Compression, row_bytes
+from gossipsim.mixing.state import OTHER_UPLOAD
 from gossipsim.network import Byzantine, Links, Network
 from gossipsim.nodes import Node, Nodes
 from gossipsim.nodes.personal import Personal, SharedNodes
@@ -49,6 +50,9 @@ def connect(
     from_differences = needs_differences(nodes.template_optimizer, nodes.recipe.dtype)
     seed = nodes.recipe.seed
     mix = Mix(nodes.world, network, links, seed, compress, byzantine=byzantine, from_differences=from_differences)
+    mix.model_bytes = row_bytes(nodes.X)
+    mix.uniform = nodes.draw_uniform
+    nodes.report_work_to(mix.arrivals)
     if mix.clock is not None and mix.clock.computes:
         nodes.charge_work_to(mix.clock)
     return mix
@@ -231,6 +235,14 @@ class RoundRunner:
                     "mix.to_server",
                 )
             )
+        if OTHER_UPLOAD in used:
+            warnings.append(
+                WarningText(
+                    "time-model",
+                    f"the clients of {self.name} send other bytes than mix.next_arrival has timed, which is one row by "
+                    "default; pass the size of an upload as its nbytes",
+                )
+            )
         if nodes.holds_anywhere(self.draws.has_drawn):
             warnings.append(describe_global_draws(self.name))
         requests = nodes.world.share_numbers(torch.full((len(nodes), 1), nodes.oracle_requests, device="cpu"))
@@ -314,6 +326,7 @@ class Personalized:
             return
         self._shared = SharedNodes(nodes, self._personal)
         mix.server_buffers = ServerBuffers(self._shared)
+        mix.model_bytes = row_bytes(self._shared.X)
         mix.defers = False  # a deferred update would not reach the models
         if isinstance(mix.compress, Compression):
             mix.compress = self._shared.make_compression(mix.compress.compressor)
