@@ -69,6 +69,8 @@ class ActiveRun:
         self.nodes.step_clock.closing_steps = steps_per_round(algorithm.strategy)  # until a round is observed
         if world.nodes > 1:
             self.nodes.step_clock.last_exchange = self._count_steps()
+        if trainer.budget_option is not None and trainer.budget_option.rehearsed is not None:
+            self.nodes.step_clock.last_round = trainer.budget_option.rehearsed.rounds - 1
         self.mix = algorithm.connect(self.nodes)
         # Mixed state, drift and injected faults use the rows without a call to `catch_up`.
         reads_rows = trainer.mixes_state or "drift" in trainer.frequencies or components.run.faults

@@ -90,6 +90,7 @@ def _find_last_round(rehearsal: Rehearsal, budget: Budget, step_limit: int | Non
     last = RehearsedLength(steps=0, rounds=0, costs={})
     exceeded: list[str] = []
     while True:
+        continues_step = nodes.step_clock.has_partial_step
         try:
             rehearsal.run_round()
         except OutOfSteps:
@@ -99,10 +100,11 @@ def _find_last_round(rehearsal: Rehearsal, budget: Budget, step_limit: int | Non
             work = nodes.count_work()
             costs |= {name: work.get(name, 0) for name in WORK_COUNTERS}
         exceeded = budget.list_exceeded(costs)
-        if exceeded or nodes.step > max_steps:
+        steps = nodes.step + nodes.step_clock.has_partial_step  # the last step of an asynchronous run can be short
+        if exceeded or steps > max_steps:
             break
-        if nodes.step > last.steps:  # a run ends with its last step, before any rounds without steps
-            last = RehearsedLength(nodes.step, runner.mix.round, costs)
+        if steps > last.steps or continues_step:  # a run ends with its last step, before any rounds without steps
+            last = RehearsedLength(steps, runner.mix.round, costs)
         if step_limit is None and (refusal := pace.explain_endless_run(nodes.step, costs)):
             raise RunRefused(refusal)
     if last.steps:
