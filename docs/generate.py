@@ -235,6 +235,7 @@ CHOICE = {
     },
     "Slow or unreliable nodes": {
         "ADPSGD": "Stragglers. Asynchronous: each node averages with one neighbor as soon as its gradient is ready.",
+        "FedBuff": "An asynchronous server, which waits for no client. Also asynchronous SGD and asynchronous DiLoCo.",
         "StaleGossip": "Studies of delay: parameters arrive up to `max_delay` rounds late.",
         "RandomParticipation": "A random subset of the nodes takes part in each round.",
     },

@@ -97,9 +97,16 @@ STRATEGIES |= {
 """Strategies that have no row above are subjects with their defaults."""
 
 PLAIN_ON_ONE_NODE = list(STRATEGIES)
-"""Subjects of the law `degenerate`. FedProx is not one: its proximal term also changes the steps of a single node."""
+"""Subjects of the law `degenerate`. FedProx is not one: its proximal term also changes the steps of a single node.
+
+Nor is FedBuff, whose steps are the updates of its server.
+"""
 
 STRATEGIES["FedProx"] = {"class": "gossipsim.strategies.FedProx", "params": {"local_steps": 2, "mu": 0.1}}
+STRATEGIES["FedBuff"] = {
+    "class": "gossipsim.strategies.FedBuff",
+    "params": {"buffer": 2, "local_steps": 2, "concurrency": 3},
+}
 
 SOME = list(STRATEGIES)[::3]
 """For learners that are slow."""

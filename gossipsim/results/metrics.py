@@ -61,6 +61,8 @@ KNOWN_METRICS: dict[str, MetricInfo] = {
     "nonzeros_per_node": MetricInfo("nonzeros per node", None, "score"),
     "radius_share": MetricInfo("share of the radius", None, "score", is_ranked=False),
     "rank": MetricInfo("rank", None, "score"),
+    "delay_mean": MetricInfo("mean delay", None, "score", is_ranked=False),
+    "delay_max": MetricInfo("largest delay", None, "score", is_ranked=False),
     "epsilon": MetricInfo("privacy loss ε", None, "setting"),
     "learning_rate": MetricInfo("learning rate", None, "setting"),
     "spectral_gap": MetricInfo("spectral gap", None, "setting"),

@@ -5,7 +5,7 @@ from typing import Any
 
 _DEFAULTS = {
     **dict.fromkeys(("DiLoCo", "MuLoCo", "StreamingDiLoCo", "LocalSGD"), "server"),
-    **dict.fromkeys(("FedAvg", "FedProx", "FedFW", "SCAFFOLD"), "server"),
+    **dict.fromkeys(("FedAvg", "FedBuff", "FedProx", "FedFW", "SCAFFOLD"), "server"),
     **dict.fromkeys(("AllReduce", "PowerSGD", "Teleportation"), "complete"),
     "LocalOnly": "none",
 }

@@ -63,6 +63,7 @@ Linear minimization oracles
 
 Delays, absences and attacks
     ad_psgd               asynchronous pairs
+    fedbuff               an asynchronous server
     stale_gossip          delayed messages
     random_participation  nodes that skip rounds
     robust_gossip         robust statistics of the neighbors
@@ -87,6 +88,7 @@ if TYPE_CHECKING:
     from gossipsim.strategies.exact_diffusion import ExactDiffusion
     from gossipsim.strategies.extra import EXTRA
     from gossipsim.strategies.fedavg import FedAvg
+    from gossipsim.strategies.fedbuff import FedBuff
     from gossipsim.strategies.fedfw import FedFW
     from gossipsim.strategies.fedprox import FedProx
     from gossipsim.strategies.gossip_then_local import GossipThenLocal
@@ -161,6 +163,7 @@ __all__ = [
     "DstoFW",
     "ExactDiffusion",
     "FedAvg",
+    "FedBuff",
     "FedFW",
     "FedProx",
     "GeometricMedian",

@@ -67,7 +67,9 @@ def predict_round_steps(strategy: Any, round_: int) -> int | None:
 
 
 def _get_local_steps(strategy: object) -> Steps | None:
-    """The attribute `local_steps`; None if it is missing or something else."""
+    """The attribute `local_steps`; None if it is missing or something else. 1 if a round counts as one step."""
+    if claims_of(strategy).counts_updates:
+        return 1
     local_steps = getattr(strategy, "local_steps", None)
     is_rule = callable(local_steps) or is_formula(local_steps)
     is_count = isinstance(local_steps, int) and local_steps > 0

@@ -110,6 +110,8 @@ class Claims:
             `Decentralized`. It may then only mix `nodes.X` and `nodes.rows(name)`, and must write the result back.
         server_model: Name of the `nodes.server` vector that holds the model to evaluate and store. None: the mean of
             the nodes is used.
+        counts_updates: Whether a step of the run is a round that ends with an update of the server, as with
+            `nodes.as_one_step`. `epochs` is then rejected.
     """
 
     # Callers may pass claims by position, so add new fields at the end.
@@ -144,6 +146,7 @@ class Claims:
     attackable_uplink: bool = False
     tolerates_delays: bool = False
     server_model: str | None = None
+    counts_updates: bool = False
 
     def count_message_bytes(
         self, shapes: Sequence[Size], itemsize: int, compressor: Compressor | None

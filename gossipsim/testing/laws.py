@@ -47,6 +47,8 @@ from gossipsim.world.launcher import Emit, Ranks, wait_for_ranks
 from gossipsim.world.processes import single_thread_mode, use_threads
 from gossipsim.world.transport import SingleProcessTransport
 
+_ONE_NODE: dict[str, Any] = {"network": {"nodes": 1, "topology": "gossipsim.network.complete"}}
+
 
 @preserve_process()
 def layout(config: Config, processes: Sequence[int] = (1, 2, 4)) -> None:
@@ -71,7 +73,7 @@ def layout(config: Config, processes: Sequence[int] = (1, 2, 4)) -> None:
 def degenerate(config: Config, steps: int = 12) -> None:
     """A single node is bitwise identical to a hand-written PyTorch loop."""
     config = _keep_first_client(config)
-    overrides = {"network": {"nodes": 1, "topology": "gossipsim.network.complete"}, "trainer.params.steps": steps}
+    overrides = {**_ONE_NODE, "trainer.params.steps": steps}
     if getattr(parts_of(config, overrides).trainer, "engine", None) in ("closed", "fast", "stacked"):
         overrides["trainer.params.engine"] = "auto"  # those are equal only up to rounding
     with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder:
@@ -486,6 +488,7 @@ def _find_loop_obstacle(parts: Parts) -> str | None:
         "simulated links or attacks": parts.links is not None or parts.byzantine is not None,
         "a task with a set or a regularizer": parts.oracles.belong_to_task,
         "local epochs": _has_local_epochs(parts),
+        "steps that count the updates of a server": parts.claims.counts_updates,
         "gradients on whole shards": parts.claims.sarah is not None,
         "a strategy whose rule depends on the batch size": getattr(parts.strategy, "stochastic", False) is None,
         "clip_grad_norm, which clips the strategy's direction": "clip_grad_norm" in parts.run.optimizer,
@@ -564,6 +567,9 @@ def list_laws(config: Config) -> dict[str, Callable[[Config], object]]:
     has_own_update = has_own_update or operations.takes_epochs or getattr(parts.strategy, "has_proximal_term", False)
     if operations.keeps_server_state and parts.claims.outer is None and parts.claims.single_node_update is None:
         has_own_update = True  # a server's own steps, and corrections toward its model, remain with one node
+    if parts.claims.counts_updates:  # a step of the run can then be several steps of the optimizer
+        *_, (nodes, _) = states(parts_of(_keep_first_client(config), _ONE_NODE), 1)
+        has_own_update = has_own_update or nodes.gradient_evals != 1
     exceptions = {
         "degenerate": getattr(parts.trainer, "privacy", None) is not None or has_own_update or _has_local_epochs(parts),
         "relabelling": operations.names_peers,

@@ -10,7 +10,7 @@ from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import select_personal
 from gossipsim.spec.objects.state import fill_gaps, find_held_objects, has_gaps
-from gossipsim.strategies import FedAvg
+from gossipsim.strategies import FedAvg, FedBuff
 from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.trainers.algorithm.attributes import PartState
@@ -76,8 +76,8 @@ class ActiveRun:
         reads_rows = trainer.mixes_state or "drift" in trainer.frequencies or components.run.faults
         self.mix.defers = trainer.is_light and not reads_rows
         # So may a subclass, a wrapper or an attack.
-        is_plain_fedavg = type(algorithm.strategy) is FedAvg and algorithm.byzantine is None and not trainer.personal
-        self.mix.idle_rows_lag = is_plain_fedavg and not reads_rows
+        is_plain = type(algorithm.strategy) in (FedAvg, FedBuff) and algorithm.byzantine is None
+        self.mix.idle_rows_lag = is_plain and not (trainer.personal or reads_rows)
 
         self._personal = select_personal(self.nodes.template, trainer.personal)
         presence = Presence(self.mix, self.nodes.step_clock, has_server=algorithm.claims.over == "server")

@@ -128,6 +128,11 @@ class CheckedOptions(TrainerOptions):
         self.set_steps(self.steps)
 
     @property
+    def counts_epochs(self) -> bool:
+        """Whether `epochs` sets or limits the length of the run."""
+        return self.steps is None and (self.budget_option is None or self.budget_option.has_step_limit)
+
+    @property
     def ends_with_other_samples(self) -> bool:
         """Whether the last evaluation has other samples than the earlier ones."""
         return self.eval_samples != self.last_eval_samples

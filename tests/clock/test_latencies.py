@@ -91,8 +91,9 @@ LAYERS = {"task": DIGITS, "model": spec("MLP", hidden=[4])}
 
 
 @pytest.mark.sampled(1, slow=17)
-@pytest.mark.parametrize(("name", "params"), list(list_cases()))
+@pytest.mark.parametrize(("name", "params"), [case for case in list_cases() if case.id != "FedBuff"])
 def test_transport_clock_and_plan_count_the_same_latencies(name, params, waited):
+    """The trips of FedBuff overlap only in simulated time."""
     sections = LAYERS if name == "PowerSGD" else {}  # only matrices have a second all-reduce
     links = {"latency": 1.0, "overlap": name != "ADPSGD"}  # real ranks replay its events one after the other
     real, simulated, planned = measure_rounds(plan_run(name, params, links, **sections), waited)

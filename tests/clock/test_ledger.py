@@ -169,9 +169,13 @@ REFUSED = {
         "AD-PSGD",
     },
 }
+TIMED_BY_TRIPS = {"FedBuff"}
+"""Their clients cannot take no time, and all ranks get each result. An event simulator checks their records."""
+
 CASES = [
     (method, setting)
     for method in METHODS
+    if method not in TIMED_BY_TRIPS
     for setting in SETTINGS
     if method not in REFUSED.get(setting, ()) and method not in [strategy.__name__ for strategy in UNUSUAL]
 ]

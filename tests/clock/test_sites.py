@@ -154,7 +154,7 @@ def test_order_of_clients_changes_no_time(name):
 
 
 @pytest.mark.sampled(0, slow=1)
-@pytest.mark.parametrize(("name", "params"), [case for case in STRATEGIES if case.id != "ADPSGD"])
+@pytest.mark.parametrize(("name", "params"), [case for case in STRATEGIES if case.id not in ("ADPSGD", "FedBuff")])
 @pytest.mark.parametrize("overlap", [False, True])
 def test_slower_link_never_shortens_a_run(name, params, overlap):
     rng = np.random.default_rng(list(f"{name}{params}{overlap}".encode()))

@@ -239,6 +239,8 @@ def check_rounds(name: str, rounds: Rounds) -> None:
     if claims.collective == "ring":
         assert total >= bytes_sent
         messages *= HOSTS  # they count whole rows, but each row travels as one slice per host
+    if name.startswith("FedBuff"):  # instead of an upload and a download, a result goes to all other hosts
+        bytes_sent = bytes_sent // 2 * (HOSTS - 1)
     assert total <= 1.1 * bytes_sent + MESSAGE_OVERHEAD * messages
     assert total > 0.2 * bytes_sent  # a server is hosted by the ranks, so some of its messages stay on a host
     if claims.over == "graph":

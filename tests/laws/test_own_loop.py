@@ -14,7 +14,7 @@ from tests.subjects import CLOSURES, OPTIMIZERS, STRATEGIES, TREES, experiment
 ADAMW = spec("torch.optim.AdamW", lr=0.01) | {
     "schedule": spec("torch.optim.lr_scheduler.ExponentialLR", gamma=0.9) | {"every": "step"}
 }
-SUPPORTED = [name for name in STRATEGIES if name != "GT-SARAH"]
+SUPPORTED = [name for name in STRATEGIES if name not in ("GT-SARAH", "FedBuff")]
 
 
 def _with_optimizer(optimizer: dict[str, Any], strategy: str = "LocalThenGossip") -> dict[str, Any]:

@@ -178,6 +178,7 @@ def _list_trainer_settings(trainer: object, watched: str | None) -> frozenset[Se
         is_used |= {
             rules.PRIVACY: trainer.privacy,
             rules.NO_PRIVACY: not trainer.privacy,
+            rules.EPOCHS: trainer.counts_epochs,
             rules.UNTIL: trainer.until,
             rules.EPSILON: "epsilon" in (trainer.until or ()),
             rules.TOL: trainer.tol,

@@ -245,6 +245,9 @@ def _find_strategy_problems(algorithm: Algorithm, settings: Settings) -> Iterato
     if claims.sarah is not None:
         problem = f"{name} needs gradients on whole shards, which your loop does not compute"
         yield Issue.at("strategy", f"{problem}; use gs.train")
+    elif claims.counts_updates:
+        problem = f"{name} counts the updates of a server as steps, which your loop cannot follow"
+        yield Issue.at("strategy", f"{problem}; use gs.train, or max_age for processes of uneven speed")
     elif missing := _find_missing_oracle(algorithm.strategy):
         yield Issue.at("strategy", f"{name} {MISSING_ORACLES[missing]}; use gs.train")
     if claims.by_samples and settings.samples is None:

@@ -18,7 +18,17 @@ from gossipsim.nodes.personal import Personal
 from gossipsim.spec.build import Spec
 from gossipsim.spec.config.models import DEFAULT_TOPOLOGY, DEFAULT_WEIGHTS
 from gossipsim.spec.formulas import has_formulas
-from gossipsim.strategies import SCAFFOLD, AllReduce, Claims, DiLoCo, FedAvg, Scaffnew, Strategy, StreamingDiLoCo
+from gossipsim.strategies import (
+    SCAFFOLD,
+    AllReduce,
+    Claims,
+    DiLoCo,
+    FedAvg,
+    FedBuff,
+    Scaffnew,
+    Strategy,
+    StreamingDiLoCo,
+)
 from gossipsim.strategies.round_lengths import predict_round_steps, rounds_of_run, steps_per_round
 from gossipsim.trainers.algorithm.buffer_averaging import BY_DEFAULT, averages_by_own_matrices, runs_push_sum
 from gossipsim.trainers.algorithm.optimizers import OptimizerFacts
@@ -27,7 +37,7 @@ from gossipsim.trainers.algorithm.rounds import RoundRunner, connect
 MAX_DRAWN_EDGES = 5000
 """Graphs with more edges than this are not stored in a run's summary."""
 
-_SEND_BUFFERS = (FedAvg, SCAFFOLD, DiLoCo, StreamingDiLoCo, Scaffnew)
+_SEND_BUFFERS = (FedAvg, FedBuff, SCAFFOLD, DiLoCo, StreamingDiLoCo, Scaffnew)
 
 SIMULATED_ROUNDS = 24
 """Rounds whose mean time is predicted: a multiple of the usual periods of graphs and numbers of fragments."""

@@ -84,6 +84,7 @@ DRIFT = Setting("`drift` in `log`", "trainer.params.log")
 AUGMENT = Setting("`augment`", "trainer.params.augment")
 MIXUP = Setting("`Mixup`", "trainer.params.augment")
 SMOOTHING = Setting("`label_smoothing`", "trainer.params.label_smoothing")
+EPOCHS = Setting("a length in `epochs`", "trainer.params.epochs")
 UNTIL = Setting("`until`", "trainer.params.until")
 TOL = Setting("`tol`", "trainer.params.tol")
 PATIENCE = Setting("`patience`", "trainer.params.patience")
@@ -258,6 +259,12 @@ RULES = (
         MERGE,
         Unless("no `server_model`", lambda claims: claims.server_model is None),
         "the result of {strategy} is its server_model, which a merge of the nodes does not change; remove merge",
+    ),
+    Rule(
+        EPOCHS,
+        Unless("no `counts_updates`", lambda claims: not claims.counts_updates),
+        "the clients of {strategy} work at their own pace, so it has no epochs; set steps, which counts the updates of "
+        "the server, or a budget",
     ),
     # Without effect
     Rule(TOPOLOGY, _ON_GRAPH, _NOT_ON_GRAPH, is_fatal=False),
