@@ -236,7 +236,13 @@ def _apply_conv2d(X: Stacked, weight: Stacked, bias: Stacked | None = None, *arg
 
 
 def _apply_max_pool2d(X: Stacked, *args: Any, **kwargs: Any) -> Stacked:
-    return _apply_to_channels(X, lambda images: functional.max_pool2d(images, *args, **kwargs))
+    def pool(images: Tensor) -> Tensor:
+        if not images.is_cuda:  # several times as fast there
+            images = images.contiguous(memory_format=torch.channels_last)
+        # In the other layout, `flatten` would copy the result, and so miss a later change to it.
+        return functional.max_pool2d(images, *args, **kwargs).contiguous()
+
+    return _apply_to_channels(X, pool)
 
 
 def _apply_batch_norm(X: Stacked, *args: Any, **kwargs: Any) -> Stacked:
@@ -253,8 +259,6 @@ def _join_channels(value: Any) -> Any:
 def _apply_to_channels(X: Stacked, function: Callable[[Tensor], Tensor]) -> Stacked:
     """Calls a function on images with the channels of all nodes: (batch, nodes * channels, height, width)."""
     images = X.nodes.transpose(0, 1).flatten(1, 2)
-    if images.dim() == 4 and not images.is_cuda:  # a small CNN takes a third less time, mostly in the pooling
-        images = images.contiguous(memory_format=torch.channels_last)
     return Stacked(torch.unflatten(function(images), 1, (len(X.nodes), -1)).transpose(0, 1))
 
 
