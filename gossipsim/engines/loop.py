@@ -103,7 +103,7 @@ class LoopEngine(Engine):
         node = Node(node_id, context.recipe.initial_model(context.keys[k], context.X.device))
         context.layout.flatten([p.detach() for p in node.parameters], row)
         self._bind_to_row(node, row)
-        _disable_rnn_flattening(node.model)
+        disable_rnn_flattening(node.model)
 
         node.optimizer, node.scheduler = context.recipe.optimizer(node.model)
         node.needs_closure = needs_closure(node.optimizer)
@@ -754,7 +754,7 @@ class LoopEngine(Engine):
                     draw_seed(streams.of(LATE_DRAWS, k))
 
 
-def _disable_rnn_flattening(model: nn.Module) -> None:
+def disable_rnn_flattening(model: nn.Module) -> None:
     """Disables `flatten_parameters()` of recurrent layers, which would move their weights to a buffer for cuDNN."""
     for module in model.modules():
         if isinstance(module, nn.RNNBase):

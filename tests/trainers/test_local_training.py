@@ -204,7 +204,7 @@ def test_gradients_in_bf16(tmp_path: Path) -> None:
     testing.degenerate(config)
     testing.layout(config, processes=(1, 2))
     run = _only(config, tmp_path / "half")
-    assert run.timing[0]["engine"].endswith('precision is "bf16"')
+    assert run.timing[0]["engine"].startswith('loop: precision is "bf16"')
     config["trainer"]["params"]["precision"] = "full"
     full = _only(config, tmp_path / "full").parameters()
     assert run.parameters().dtype == full.dtype == np.float32

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from gossipsim.engines.base import EngineContext
 from gossipsim.engines.layout import ALIGNMENT, list_trainable_parameters
+from gossipsim.engines.loop import disable_rnn_flattening
 from gossipsim.engines.node import LATE_DRAWS, Node
 from gossipsim.engines.tracing.recording import Trace, Untraceable, record
 from gossipsim.engines.tracing.replay import BoundTrace, have_same_bits, replay_mode
@@ -171,6 +172,7 @@ class ModelTraces:
     @cached_property
     def _spare_model(self) -> nn.Module:
         model = self._context.recipe.initial_model(self._context.keys[0])
+        disable_rnn_flattening(model)  # as on the nodes
         if {describe_structure(model)} != self._structures:
             raise Untraceable("the models of the nodes differ in more than their parameters")
         return model
