@@ -110,7 +110,6 @@ class Records:
     def add_sample(self, name: str, value: float) -> None:
         """Adds a number to a series of a server, such as the delay of a result."""
         self.check_names([f"{name}_mean", f"{name}_max"])
-        value = float(value)
         count, total, largest = self.samples.get(name, (0, 0, value))
         self.samples[name] = count + 1, total + value, max(largest, value)
 

@@ -587,7 +587,7 @@ class Nodes:
 
         The next evaluation records the mean and the maximum since the previous one, as `name_mean` and `name_max`.
         """
-        self.records.add_sample(name, value)
+        self.records.add_sample(name, value if isinstance(value, int) else float(value))
 
     def only(self, chosen: Mask | torch.Tensor, *, events: bool = False) -> AbstractContextManager[None]:
         """A context in which oracles and `apply` affect only the chosen nodes.

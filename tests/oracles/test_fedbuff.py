@@ -83,6 +83,19 @@ def test_a_client_uses_the_rate_of_the_version_that_it_has_received():
     assert_ends_with(run, list(itertools.islice(simulate(2, rate=lambda version: 0.1 * 0.8**version), 10))[-1])
 
 
+def test_a_schedule_counts_updates_without_being_told():
+    schedule = partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.5)
+    options = {
+        "batch_size": 2,
+        "lr": 1.0,
+        "schedule": schedule,
+        "overrides": {"trainer.params.log": {"learning_rate": 1}},
+    }
+    data = torch.zeros(16, 1), torch.zeros(16, 1)
+    run = gs.train(torch.nn.Linear(1, 1), data, nodes=2, strategy=FedBuff(), steps=3, **options).runs[0]
+    assert run.steps[-1]["learning_rate"] == run.steps[-2]["learning_rate"] / 2
+
+
 def test_the_outer_optimizer_gets_the_mean_as_its_gradient():
     run = minimize(FedBuff(2, 2, outer_optimizer=partial(torch.optim.SGD, lr=0.7, momentum=0.5)), steps=10)
     assert_ends_with(run, list(itertools.islice(simulate(2, 2, 0.7, momentum=0.5), 10))[-1])

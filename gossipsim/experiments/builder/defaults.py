@@ -24,7 +24,7 @@ from gossipsim.spec.config.origins import config_error, config_errors_at
 from gossipsim.spec.config.runs import finalize_spec, get_class_attribute, replace_at
 from gossipsim.spec.locate import locate
 from gossipsim.spec.signature import Default
-from gossipsim.strategies import FedAvg, GossipThenLocal, LocalOnly, LocalThenGossip
+from gossipsim.strategies import FedAvg, FedBuff, GossipThenLocal, LocalOnly, LocalThenGossip
 from gossipsim.strategies.named import COMPANIONS
 from gossipsim.strategies.round_lengths import steps_after_rounds, steps_per_round, takes_local_steps
 from gossipsim.trainers import SupervisedTrainer
@@ -38,7 +38,7 @@ from gossipsim.utils.spelling import spell_entry
 
 _TOPOLOGY = ("network", "topology")
 
-_TAKE_TURNS = (LocalThenGossip, GossipThenLocal, FedAvg, LocalOnly)
+_TAKE_TURNS = (LocalThenGossip, GossipThenLocal, FedAvg, FedBuff, LocalOnly)
 """Strategies that send nothing during a step."""
 
 

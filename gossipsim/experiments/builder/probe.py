@@ -238,6 +238,8 @@ def count_epoch_steps(trainer: object, data: RunData | None, run: RunSpec) -> in
         return None
     if run.strategy.get("params", {}).get("local_epochs") is not None:
         return 1  # a step is a round, which passes over whole shards
+    if run.strategy["class"] == "gossipsim.strategies.FedBuff":
+        return 1  # it has no epochs, so schedules count the updates of its server
     if data.order is not None:
         return data.order.epoch_length(trainer.batch_size, len(data.shards))
     return trainer.epoch_length(sum(shard.shape[0] for shard in data.shards), len(data.shards))
