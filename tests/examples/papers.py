@@ -74,6 +74,9 @@ METHODS = [
     Method("sparse_loco", "SparseLoCo", {"local_steps": 2, "k": 3, "chunk": 8, "beta": 0.9, "alpha": 0.8}),
 ]
 
+ASYNCHRONOUS = {"ringmaster_lmo": "RingmasterLMO", "a2cid2": "A2CiD2"}
+"""The classes, by file, that are compared with their authors' code instead of a recursion."""
+
 
 class SignDescent(torch.optim.Optimizer):
     def __init__(self, params: Any, lr: float) -> None:
