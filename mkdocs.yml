@@ -70,6 +70,7 @@ nav:
       - tutorials/gradient_tracking.md
       - tutorials/paper.md
       - tutorials/oracle_cost.md
+      - tutorials/asynchronous.md
       - tutorials/strategy.md
       - tutorials/ddp_to_gossip.md
   - Gallery:
