@@ -57,7 +57,7 @@ WARNING_FILTERS = [
     # Advice on an experiment's settings. Laws and oracles choose unusual ones on purpose: rounds that are cut short,
     # unstable steps, every optimizer with every strategy. The tests of the advice use `pytest.warns` or the summary.
     "ignore::gossipsim.ExperimentWarning",
-    # Since Python 3.12. A worker of xdist has a thread that receives commands, and forked processes do not use it.
+    # A worker of xdist has a thread that receives commands, and forked processes do not use it.
     "ignore:This process .* is multi-threaded:DeprecationWarning",
 ]
 

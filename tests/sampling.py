@@ -59,7 +59,7 @@ def _read_commit(folder: Path) -> str:
     command = ["git", "rev-parse", "HEAD"]
     try:
         return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout[:8]
-    except (FileNotFoundError, subprocess.CalledProcessError):  # a source distribution, or a machine without git
+    except FileNotFoundError, subprocess.CalledProcessError:  # a source distribution, or a machine without git
         return "0"
 
 

@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Generator
-from typing import TypeVar
 
 import pytest
 
 FORBID_SKIPS = "TEST_FORBID_SKIPS"
 UNREACHABLE_MODEL = "unreachable model"
-
-Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -27,7 +24,7 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
     return _fail_if_skipped((yield))
 
 
-def _fail_if_skipped(report: Report) -> Report:
+def _fail_if_skipped[Report: (pytest.TestReport, pytest.CollectReport)](report: Report) -> Report:
     is_forbidden = os.environ.get(FORBID_SKIPS) == "1"
     if is_forbidden and report.skipped and UNREACHABLE_MODEL not in str(report.longrepr):
         report.outcome = "failed"

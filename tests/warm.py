@@ -37,7 +37,7 @@ NAMESPACE = "TEST_NETWORK_NAMESPACE"
 class Popen(subprocess.Popen[Any]):
     """A process that is forked and runs ``-m MODULE``, ``-c CODE`` or a script."""
 
-    def _execute_child(  # type: ignore[override]  # the parameters of Python 3.11 to 3.14
+    def _execute_child(  # type: ignore[override]  # the parameters of Python 3.14
         self, args: Any, executable: Any, preexec_fn: Any, close_fds: Any, pass_fds: Any, cwd: Any, env: Any, *more: Any
     ) -> None:
         pipes, new_session = more[3:9], more[14]
@@ -141,7 +141,7 @@ def _become(
         for stream in (sys.stdout, sys.stderr):
             try:
                 stream.flush()
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 code = code or 120
         os._exit(code)
 

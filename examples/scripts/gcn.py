@@ -20,7 +20,7 @@ class Graphs:
     sizes: list[int]
     y: Tensor
 
-    def to(self, device: torch.device) -> "Graphs":
+    def to(self, device: torch.device) -> Graphs:
         return Graphs(self.adjacency.to(device), self.x.to(device), self.sizes, self.y.to(device))
 
 

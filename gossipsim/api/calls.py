@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, Literal, NamedTuple, ParamSpec, TypedDict, get_type_hints
+from typing import Any, Literal, NamedTuple, TypedDict, get_type_hints
 
 from gossipsim.experiments.arguments import (
     RING,
@@ -58,8 +58,6 @@ from gossipsim.utils.containers import split_names
 from gossipsim.utils.named_warnings import hide_warnings, list_warning_lines
 from gossipsim.utils.spelling import advise_on_rounds, use_spelling
 from gossipsim.utils.text import did_you_mean
-
-P = ParamSpec("P")
 
 
 class SharedOptions(TypedDict, total=False):
@@ -141,7 +139,7 @@ _DEFAULTS: dict[str, Any] = dict.fromkeys(SharedOptions.__annotations__) | {
 }
 
 
-def takes_shared_options(function: Callable[P, Results]) -> Callable[P, Results]:
+def takes_shared_options[**P](function: Callable[P, Results]) -> Callable[P, Results]:
     """Decorator: spells out `**options` in the signature and the docstring of a function, and refuses other names."""
     signature = inspect.signature(function)
     *own, _ = signature.parameters.values()

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -40,8 +40,6 @@ from gossipsim.utils.torch_private import pytree
 from gossipsim.utils.trials import trial_mode
 from gossipsim.world.isolation import call_with_backward
 from gossipsim.world.processes import single_thread_mode
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -229,7 +227,7 @@ class FunctionProblem:
         """The value of the regularizer: 0 without one, NaN if it is unknown."""
         return float(self.params["regularizer"].value(x)) if "regularizer" in self.params else 0.0
 
-    def run_trial(self, trial: Callable[[], T]) -> T:
+    def run_trial[T](self, trial: Callable[[], T]) -> T:
         """The result of a trial that differentiates at made-up points, a JSON value."""
 
         @trial_mode()
@@ -408,7 +406,7 @@ def _passes(trial: Callable[..., object], function: Any) -> bool:
     return True
 
 
-def _find_passing(call: Callable[[Any], T], candidates: list[Any]) -> tuple[Any, T]:
+def _find_passing[T](call: Callable[[Any], T], candidates: list[Any]) -> tuple[Any, T]:
     """The first candidate whose call works, preferably without the deprecation warnings of numpy functions on tensors.
 
     Returns it with its result, or raises the most telling error.
@@ -457,7 +455,7 @@ def _stack_starts(starts: list[Any]) -> Tensor:
 def _read_start(x0: Any) -> Tensor:
     try:
         start = x0.detach().clone() if isinstance(x0, Tensor) else torch.tensor(np.array(x0))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError([f"x0: expected an array of numbers, got a {type(x0).__name__}"]) from None
     start = start if start.is_floating_point() or start.is_complex() else start.double()
     if start.dtype not in (torch.float32, torch.float64) or not start.numel() or not start.isfinite().all():

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -19,12 +19,10 @@ from gossipsim.data.samples import Randomness
 from gossipsim.data.splits import IndexedSplit, RandomSplit, Split
 from gossipsim.spec.kinds import TASK_ATTRIBUTES, is_loader_task
 
-T = TypeVar("T")
-
 ROLES = ("train", "val", "test")
 
 
-class _Member(Generic[T]):
+class _Member[T]:
     """The task's attribute of the same name, or a default. It is read on each access: a property can be costly."""
 
     def __init__(self, default: T) -> None:

@@ -161,7 +161,7 @@ class Samples:
         try:
             with reading(self.data):
                 return [self.data[index][name] for index in range(len(self))]
-        except (KeyError, TypeError, IndexError):
+        except KeyError, TypeError, IndexError:
             raise ValueError(f"is of {self.kind}, whose samples have no {name!r}") from None
 
     def targets(self) -> Part | None:

@@ -68,7 +68,7 @@ def _hash_source(running: CodeType) -> str | None:
     try:
         text = Path(running.co_filename).read_bytes()
         stored = _load_functions(running.co_filename, text).get(running.co_qualname)
-    except (OSError, SyntaxError):
+    except OSError, SyntaxError:
         return None
     if stored is None:
         return None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -28,8 +28,6 @@ from gossipsim.spec.introspection.structure import (
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, global_stream
 from gossipsim.utils.torch_private import get_buffer_slots, get_parameter_slots, get_step_hooks, may_have_global_hooks
-
-Result = TypeVar("Result")
 
 DescribedFeatures = Iterator[tuple[Feature, str]]
 """Features, each with a description for the user."""
@@ -92,7 +90,7 @@ class RunProfile:
                 return self.features[feature]
         return None if self._is_optimizer_built_in else "the optimizer may keep state in its attributes"
 
-    def compute_once(self, subject: Hashable, compute: Callable[[], Result]) -> Result:
+    def compute_once[Result](self, subject: Hashable, compute: Callable[[], Result]) -> Result:
         """The result of `compute`, shared by the seeds whose models have the same structure."""
         structures = self.recipe.findings.setdefault("structures", {})
         results: dict[Hashable, Result] = structures.setdefault(self._structure, {})

@@ -155,7 +155,7 @@ class ReadAhead:
         self._pool = ProcessPoolExecutor(self._loader.num_workers, context, _prepare_worker, arguments)
         try:
             check = self._submit(_inspect_reading, first, self._skip)
-        except (ConnectionError, EOFError):  # a fork server has ended while it imported the script
+        except ConnectionError, EOFError:  # a fork server has ended while it imported the script
             return self._decline(_explain_early_end(method))
         except OSError:
             raise

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from gossipsim.spec.build import is_spec
 from gossipsim.spec.config import ConfigError, Issue, graphs
@@ -233,17 +233,16 @@ else:
     # Placeholders, so that `typing.get_type_hints` works without torch.
     device, Module, Optimizer, PerNode = (type(name, (), {}) for name in ("device", "Module", "Optimizer", "PerNode"))
 
-T = TypeVar("T")
 
-Sweepable: TypeAlias = T | Sweep[T]
+type Sweepable[T] = T | Sweep[T]
 """A value, or a :func:`gossipsim.sweep` of such values."""
 
-SpecLike: TypeAlias = str | Mapping[str, Any]
+type SpecLike = str | Mapping[str, Any]
 """A part as in a configuration: the name of a built-in part, a class path, or {"class": ..., "params": {...}}."""
 
-Function: TypeAlias = Callable[..., Any]
+type Function = Callable[..., Any]
 
-FilePath: TypeAlias = str | PathLike[str]
+type FilePath = str | PathLike[str]
 
 
 class Array(Protocol):
@@ -326,30 +325,30 @@ class Regularizer(Protocol):
     def prox(self) -> Function: ...
 
 
-ModelLike: TypeAlias = Module | Callable[..., Module] | SpecLike
-WeightsLike: TypeAlias = Module | FilePath | PerNode
-NodeData: TypeAlias = Sequence[Any] | PerNode | Function
-DataLike: TypeAlias = Indexable | Iterable[Any] | PerNode | FilePath | Function
-TaskLike: TypeAlias = Task | Callable[..., Task] | SpecLike
-OptimizerLike: TypeAlias = Optimizer | Callable[..., Optimizer] | SpecLike
-ScheduleLike: TypeAlias = Scheduler | Function | SpecLike
-StrategyLike: TypeAlias = Strategy | Callable[..., Strategy] | SpecLike
-PartitionLike: TypeAlias = Function | Sequence[Iterable[Any]] | Mapping[Any, Iterable[Any]] | PathLike[str] | SpecLike
-TopologyLike: TypeAlias = Graph | Array | PathLike[str] | Sequence[Any] | Function | SpecLike
-MixingLike: TypeAlias = Array | PathLike[str] | Function | SpecLike
-CompressionLike: TypeAlias = Compressor | Callable[..., Compressor] | SpecLike
-LinksLike: TypeAlias = Links | Callable[..., Links] | SpecLike
-AugmentLike: TypeAlias = Function | SpecLike | Sequence[Function | SpecLike]
-TokenizerLike: TypeAlias = Function | FilePath | SpecLike
-ConstraintLike: TypeAlias = FeasibleSet | ProjectedSet | Function
-RegularizerLike: TypeAlias = Regularizer | Function
-DeviceLike: TypeAlias = str | device
-PointLike: TypeAlias = Array | Sequence[Any] | float
-StartLike: TypeAlias = PointLike | PerNode
-StepSizeLike: TypeAlias = float | Function | SpecLike
+type ModelLike = Module | Callable[..., Module] | SpecLike
+type WeightsLike = Module | FilePath | PerNode
+type NodeData = Sequence[Any] | PerNode | Function
+type DataLike = Indexable | Iterable[Any] | PerNode | FilePath | Function
+type TaskLike = Task | Callable[..., Task] | SpecLike
+type OptimizerLike = Optimizer | Callable[..., Optimizer] | SpecLike
+type ScheduleLike = Scheduler | Function | SpecLike
+type StrategyLike = Strategy | Callable[..., Strategy] | SpecLike
+type PartitionLike = Function | Sequence[Iterable[Any]] | Mapping[Any, Iterable[Any]] | PathLike[str] | SpecLike
+type TopologyLike = Graph | Array | PathLike[str] | Sequence[Any] | Function | SpecLike
+type MixingLike = Array | PathLike[str] | Function | SpecLike
+type CompressionLike = Compressor | Callable[..., Compressor] | SpecLike
+type LinksLike = Links | Callable[..., Links] | SpecLike
+type AugmentLike = Function | SpecLike | Sequence[Function | SpecLike]
+type TokenizerLike = Function | FilePath | SpecLike
+type ConstraintLike = FeasibleSet | ProjectedSet | Function
+type RegularizerLike = Regularizer | Function
+type DeviceLike = str | device
+type PointLike = Array | Sequence[Any] | float
+type StartLike = PointLike | PerNode
+type StepSizeLike = float | Function | SpecLike
 
-Callbacks: TypeAlias = Sequence[object]
+type Callbacks = Sequence[object]
 """Functions of the run, or objects with any of the methods of :class:`gossipsim.trainers.Callback`."""
 
-Engine: TypeAlias = Literal["auto", "loop", "stacked", "closed", "fast"]
-EvaluationInterval: TypeAlias = int | Literal["auto", "log"] | None
+type Engine = Literal["auto", "loop", "stacked", "closed", "fast"]
+type EvaluationInterval = int | Literal["auto", "log"] | None

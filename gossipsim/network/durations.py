@@ -13,7 +13,7 @@ import json
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 import numpy as np
 
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 FindNode = Callable[[Any], int | None]
 """Turns a name or a position into the number of a run's node, or into None to leave the node out."""
 
-_Model = TypeVar("_Model", NodeModel, EdgeModel)
 
 UNITS = {"s": 1.0, "ms": 1e-3, "Mbit/s": 1e6 / 8, "Gbit/s": 1e9 / 8}
 """The size of each unit in seconds, or in bytes per second."""
@@ -447,7 +446,9 @@ def _draw_stragglers(nodes: int, fraction: float, seed: int) -> Mask:
     return slow
 
 
-def _to_model(name: str, value: float | _Model, method: str, kind: str) -> Constant | _Model:
+def _to_model[Model: (NodeModel, EdgeModel)](
+    name: str, value: float | Model, method: str, kind: str
+) -> Constant | Model:
     """A constant for a number, or else `value`, which must have this method."""
     if isinstance(value, int | float):
         return Constant(_check_number(name, value))

@@ -114,7 +114,7 @@ def _has_other_draws(spec: Spec, nodes: int, graph: Graph) -> bool:
     for seed in range(1, _COMPARED_DRAWS + 1):
         try:
             other = _read_static_graph(_call_generator(substitute_seed(spec, seed), nodes, seed)[0])
-        except (BuildError, ValueError):  # some generators refuse a draw that is not connected
+        except BuildError, ValueError:  # some generators refuse a draw that is not connected
             return True
         if other is None or _list_neighbors(other) != _list_neighbors(graph):
             return True

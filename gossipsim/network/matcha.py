@@ -29,7 +29,7 @@ import itertools
 import math
 import warnings
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -47,7 +47,6 @@ from gossipsim.utils.streams import draws
 
 _Dense = npt.NDArray[np.float64]
 _Edge = tuple[int, int]
-_X = TypeVar("_X")
 _Eigenvalues = tuple[_Dense, Callable[[_Dense], _Dense]]
 """Eigenvalues of sum_j p_j L_j, and a function that returns the gradient by p of a weighted sum of them."""
 
@@ -305,9 +304,9 @@ def _build_sparse_laplacian(n: int, matchings: list[list[_Edge]], weights: _Dens
     return as_matrix(sparse.diags_array(np.asarray(neighbors.sum(axis=1))) - neighbors)
 
 
-def _optimize_on_subspaces(
-    solve: Callable[[_Dense], tuple[_X, float]], matrix: Callable[[_X], Matrix], first: _X
-) -> tuple[_X, float]:
+def _optimize_on_subspaces[X](
+    solve: Callable[[_Dense], tuple[X, float]], matrix: Callable[[X], Matrix], first: X
+) -> tuple[X, float]:
     """Maximizes the lowest eigenvalue of matrix(x); returns x and the eigenvalue.
 
     Args:

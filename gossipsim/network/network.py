@@ -26,7 +26,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from numbers import Real
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import networkx as nx
 import numpy as np
@@ -80,8 +80,6 @@ _WEIGHTED_BUILT_INS = (f"{PACKAGE}karate", f"{PACKAGE}les_miserables")  # their 
 _LARGEST_EXPONENT = 12
 _SUMS = {"row_stochastic": ((1, "rows"),), "column_stochastic": ((0, "columns"),)}
 """Axes and names of the sums that must be one; both for doubly stochastic matrices."""
-
-_T = TypeVar("_T")
 
 
 class FieldMessage(str):
@@ -566,13 +564,13 @@ class Network:
 
     # --- building and caching ---
 
-    def _get_or_build(
+    def _get_or_build[T](
         self,
-        cache: OrderedDict[int, _T],
+        cache: OrderedDict[int, T],
         round: int,  # noqa: A002
-        build: Callable[[int], _T],
+        build: Callable[[int], T],
         capacity: int,
-    ) -> _T:
+    ) -> T:
         key = round if self.period is None else round % self.period
         if key not in cache:
             cache[key] = build(key)

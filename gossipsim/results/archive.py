@@ -83,7 +83,7 @@ def unpack_archive(path: Path) -> Path:
         files = _decode_archive(content)
     except (zipfile.BadZipFile, lzma.LZMAError, zlib.error, EOFError, OSError, RuntimeError, ValueError) as error:
         raise ValueError(f"{path}: cannot read this archive: {error}") from None
-    except (LookupError, TypeError, AttributeError):
+    except LookupError, TypeError, AttributeError:
         raise ValueError(f"{path}: not an archive of `gossipsim export DIR -o study.zip`") from None
     temporary = Path(tempfile.mkdtemp(prefix="gossipsim-"))
     atexit.register(_remove_folder, temporary, os.getpid())

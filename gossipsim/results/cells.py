@@ -10,7 +10,7 @@ from functools import cached_property, wraps
 from importlib import import_module
 from os import PathLike
 from pathlib import Path
-from typing import Any, Literal, Self, TypeVar, cast
+from typing import Any, Literal, Self, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -347,24 +347,21 @@ class Run:
         return best_values
 
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
-
-
-def cache_per_cell(function: _Function) -> _Function:
+def cache_per_cell[Function: Callable[..., Any]](function: Function) -> Function:
     """Caches a function of a cell and of hashable arguments in that cell. Callers must not modify its result.
 
     A report needs the same facts about a cell in every table, and again for each of its rivals.
     """
 
     @wraps(function)
-    def look_up(cell: "Cell", /, *args: Any, **kwargs: Any) -> Any:
+    def look_up(cell: Cell, /, *args: Any, **kwargs: Any) -> Any:
         cache = vars(cell).setdefault("_cache", {})
         key = function, args, *kwargs.items()
         if key not in cache:
             cache[key] = function(cell, *args, **kwargs)
         return cache[key]
 
-    return cast(_Function, look_up)
+    return cast(Function, look_up)
 
 
 @dataclass(frozen=True)

@@ -101,10 +101,10 @@ class ExperimentComparison:
     configuration: dict[str, tuple[Any, Any]]
     environment: dict[str, tuple[Any, Any]]
     allow_subset: bool = False
-    main: "ExperimentComparison | None" = None
+    main: ExperimentComparison | None = None
 
     @property
-    def by_metric(self) -> list["ExperimentComparison"]:
+    def by_metric(self) -> list[ExperimentComparison]:
         """The comparison by each guarded metric."""
         return [self] if self.main is None else [self, self.main]
 

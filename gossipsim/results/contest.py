@@ -223,7 +223,7 @@ class Ranking:
             return Doubt(cell, "some seeds reach" if race.is_target else "some seeds converge")
         return Doubt(cell, "one seed") if len(list_known_runs(self.best, race.cost)) == 1 else None
 
-    def cut_at_common_cost(self, counter: str) -> "Ranking":
+    def cut_at_common_cost(self, counter: str) -> Ranking:
         """The ranking of the curves over a counter, at the place where the shortest one ends.
 
         Converged cells and budgets need no cut. The curves also stay whole if one has no evaluation by then.

@@ -48,5 +48,5 @@ def _read_names(experiment: Path) -> tuple[set[str], list[str]]:
         listing = read_json(experiment / "resolved.json")
         tasks = {row["directory"].split("/")[1] for row in listing["runs"]}
         return tasks, unique_names([figure["name"] for figure in listing.get("figures", ())])
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return {path.name for path in experiment.glob("runs/*")}, []

@@ -107,7 +107,7 @@ def read_stored_runs(experiment: Path) -> list[StoredRun]:
     """The runs listed in resolved.json, then the unlisted runs on disk."""
     try:
         listed = {experiment / entry["directory"]: entry for entry in read_json(experiment / "resolved.json")["runs"]}
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         listed = {}
     on_disk = sorted(path.parent for path in experiment.glob("runs/*/*/*/*/seed_*/run.json"))
     parsed = [read_stored_run(directory, listed.get(directory)) for directory in dict.fromkeys([*listed, *on_disk])]
@@ -123,7 +123,7 @@ def read_run_directories(experiment: Path) -> dict[str, Path]:
     """The directories of the runs of an experiment by key. Only without resolved.json are the runs themselves read."""
     try:
         return {row["key"]: experiment / row["directory"] for row in read_json(experiment / "resolved.json")["runs"]}
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return {run.key: run.directory for run in read_stored_runs(experiment)}
 
 
@@ -132,7 +132,7 @@ def read_stored_run(directory: Path, listed: Mapping[str, Any] | None = None) ->
     try:
         record = RunRecord.read(directory)
         key_fields = select_key_fields(record.spec, record.files, record.code)
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         record = RunRecord()
         key_fields = {}
     entry = record.fields
@@ -154,7 +154,7 @@ def read_stored_run(directory: Path, listed: Mapping[str, Any] | None = None) ->
             stage=entry.get("stage"),
             swept_labels=entry.get("swept_labels", {}),
         )
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         return None
 
 
@@ -781,7 +781,7 @@ def read_configurations(experiment: Path) -> dict[str, str]:
         listed = read_json(experiment / "resolved.json")
         digests: dict[str, str] | None = listed.get("configurations")
         return digests or {listed["key"]: _digest_metadata(listed, read_json(experiment / "config.json"))}
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return {}
 
 
@@ -822,7 +822,7 @@ def merge_environment(experiment: Path, now: Mapping[str, Any], *, pending: bool
     try:
         previous = read_json(experiment / "env.json")
         commands = str(previous["command"]).split(_COMMAND_SEPARATOR) if adds else []
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return dict(now)
     commands += [] if now["command"] in commands else [now["command"]]
     merged = {**(now if pending else previous), "command": _COMMAND_SEPARATOR.join(filter(None, commands))}

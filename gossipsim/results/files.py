@@ -291,7 +291,7 @@ def is_brief(directory: Path) -> bool:
     try:
         last = json.loads((directory / "timing.jsonl").read_bytes().splitlines()[-1])
         return bool(last["train_seconds"] + last["eval_seconds"] < BRIEF_SECONDS)
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return False
 
 

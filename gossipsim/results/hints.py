@@ -5,13 +5,9 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 from gossipsim.spec.config.json_source import read_json
 from gossipsim.spec.config.shipped import find_experiment_file, is_name
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _AXES_CALLS = {
     **dict.fromkeys(("logy", "log", "semilogy", "yscale"), 'set_yscale("log")'),
@@ -22,7 +18,7 @@ _AXES_CALLS = {
 """Options of plots in pandas and other libraries, and the calls of matplotlib's axes that do the same."""
 
 
-def refuses_axes_options(plot: Callable[P, T]) -> Callable[P, T]:
+def refuses_axes_options[**P, T](plot: Callable[P, T]) -> Callable[P, T]:
     """Decorator: the TypeError for an option such as `logy` names the call of the axes."""
 
     @functools.wraps(plot)

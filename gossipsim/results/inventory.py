@@ -136,7 +136,7 @@ def _read_runs(experiment: StoredExperiment, rows: Sequence[Mapping[str, Any]]) 
             record = RunRecord.read(directory)
         except FileNotFoundError:
             waiting.append(row)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             waiting.append(row)
             experiment.problem = f"bad {RUN_RECORD} in {row['directory']}"
         experiment.states[record.state] += 1

@@ -38,7 +38,7 @@ class RunRecord:
         """A record without fields if the file is missing or damaged."""
         try:
             return cls.read(directory)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return cls()
 
     def write(self, directory: Path, *, durable: bool = True) -> None:

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from gossipsim.results.cells import Run, format_tuned_value, get_full_label
 from gossipsim.results.coordinates import COMPONENTS
@@ -47,10 +47,7 @@ class _HasRuns(Protocol):
     def _label_cache(self) -> LabelCache: ...
 
 
-_Results = TypeVar("_Results", bound=_HasRuns)
-
-
-def shorten_labels(results: _Results) -> _Results:
+def shorten_labels[Results: _HasRuns](results: Results) -> Results:
     """The results with short labels. The whole experiment decides them, so `where` changes none."""
     cache = results._label_cache
     if cache.shortened is None:
@@ -58,7 +55,7 @@ def shorten_labels(results: _Results) -> _Results:
         if not any(short_labels.values()):
             return results
         cache.shortened = _relabel_results(results, short_labels)
-    return cast(_Results, cache.shortened)
+    return cast(Results, cache.shortened)
 
 
 def shorten_run_labels(runs: Sequence[Run]) -> list[Run]:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapp
 from enum import IntEnum
 from functools import partial
 from numbers import Real
-from typing import Annotated, Any, ForwardRef, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, ForwardRef, Literal, TypeAliasType, Union, get_args, get_origin
 
 from gossipsim.spec.ranges import Formula
 from gossipsim.utils.spelling import name_json_type, spell_value
@@ -75,7 +75,7 @@ def annotation_to_schema(annotation: Any) -> Schema:
         return _add_bounds(annotation_to_schema(inner), _read_bounds(metadata))
     if hasattr(annotation, "__supertype__"):  # a NewType
         return annotation_to_schema(annotation.__supertype__)
-    if type(annotation).__name__ == "TypeAliasType":  # by name, because Python 3.11 lacks the class
+    if isinstance(annotation, TypeAliasType):
         return annotation_to_schema(annotation.__value__)
     origin = get_origin(annotation) or annotation
     arguments = get_args(annotation)

@@ -173,7 +173,7 @@ def _build_spec(spec: Spec, path: Path, offered: Mapping[str, Any], inside: Mapp
     params = _build_params(spec, path, offered if forwards_arguments(target) else inside)
     try:
         parameters = get_parameters(target)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return _call_target(spec, path, target, (), params)
     bound_names = {*params, *(target.keywords if isinstance(target, functools.partial) else ())}
     params |= {name: value for name, value in offered.items() if name in parameters and name not in bound_names}

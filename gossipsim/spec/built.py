@@ -15,11 +15,9 @@ import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from gossipsim.utils.signatures import get_signature
-
-T = TypeVar("T")
 
 _notes: weakref.WeakKeyDictionary[Any, tuple[int, int | None]] = weakref.WeakKeyDictionary()
 """Checksums of each object, and of the files that it may have been built from. Inside it, they would change its key."""
@@ -27,7 +25,7 @@ _notes: weakref.WeakKeyDictionary[Any, tuple[int, int | None]] = weakref.WeakKey
 _is_noting = ContextVar("is_noting", default=True)
 
 
-def notes_state(cls: type[T]) -> type[T]:
+def notes_state[T](cls: type[T]) -> type[T]:
     """Class decorator, on top of `keeps_arguments`: notes a checksum of each new object for :func:`check_unchanged`."""
     initialize = cls.__init__
 

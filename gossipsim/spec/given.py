@@ -19,7 +19,7 @@ import sys
 import types
 import weakref
 from collections.abc import Callable
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from gossipsim.spec.build import iter_nested
 from gossipsim.spec.built import AnnotatedPath, BuiltPath, check_unchanged
@@ -29,9 +29,6 @@ from gossipsim.spec.signature import find_signature_problems
 from gossipsim.spec.stored_paths import GIVEN
 from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.signatures import get_signature
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _DIGEST_DIGITS = 12
 _MAX_ARRAY_SIZE = 4096  # the links of 64 nodes; every run.json repeats the numbers
@@ -69,7 +66,7 @@ _labels: weakref.WeakKeyDictionary[Any, tuple[str, dict[str, Any]]] = weakref.We
 """Labels from :func:`label_objects`, with the attributes at that time. Inside an object they would change its key."""
 
 
-def label_objects(function: Callable[P, T]) -> Callable[P, T]:
+def label_objects[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorator: the parts that a function returns are labeled like its call, if all arguments are numbers."""
     signature = get_signature(function)
 
@@ -250,7 +247,7 @@ def _format_name(value: object) -> str:
         return "function" if name == "<lambda>" else str(name)
     try:
         parameters = get_signature(type(value)).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return type(value).__name__
     # Required arguments distinguish the variants of a strategy. For models and data, they are mostly sizes.
     is_strategy = hasattr(type(value), "init") and hasattr(type(value), "round")

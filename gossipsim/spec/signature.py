@@ -10,7 +10,7 @@ import re
 import sys
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from gossipsim.spec.annotations import (
     Schema,
@@ -32,8 +32,6 @@ from gossipsim.utils.user_code import TracedMessage
 
 Problem = tuple[Path, str]
 
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 SPEC_KEYS = ("class", "params", "name")
 
@@ -238,7 +236,7 @@ def _read_signature(target: Any, leading: int) -> AcceptedParams | None:
 def _read_signature_cached(target: Any, leading: int) -> AcceptedParams | None:
     try:
         parameters = list(get_parameters(target).values())
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     accepted = AcceptedParams()
     if _has_no_constructor(target):
@@ -377,7 +375,7 @@ def find_shape_problems(value: Mapping[str, Any], keys: Collection[str] = SPEC_K
     return problems
 
 
-def checked(target: F) -> F:
+def checked[F: Callable[..., Any]](target: F) -> F:
     """Decorator: checks the arguments of a class or function against the ranges and choices in their annotations.
 
     Raises:
@@ -422,7 +420,7 @@ def checked(target: F) -> F:
         try:
             positional = (*map(check, names, args), *args[len(names) :])
             return target(*positional, **{name: check(name, value) for name, value in kwargs.items()})
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             owner = type(args[0]).__name__ if names[:1] == ["self"] else target.__name__
             refuse_choices(owner, dict(zip(names, args, strict=False)) | kwargs)
             raise
@@ -434,7 +432,7 @@ class Default(int):
     """The default of an argument whose meaning differs if it is passed."""
 
 
-def keeps_arguments(kind: type[T]) -> type[T]:
+def keeps_arguments[T](kind: type[T]) -> type[T]:
     """Class decorator: objects keep the arguments of their constructor in `arguments`.
 
     For parts that convert their arguments, so that an object such as ``TopK(k=3)`` can be written as class and params.

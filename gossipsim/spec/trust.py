@@ -178,7 +178,7 @@ def _is_stdlib_module(name: str) -> bool:
     listed = name in sys.stdlib_module_names
     try:
         spec = importlib.util.find_spec(name)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return listed
     if spec is None or spec.origin is None or not pathlib.Path(spec.origin).is_absolute():
         return listed

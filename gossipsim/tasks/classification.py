@@ -123,5 +123,5 @@ def is_cross_entropy(loss: torch.Tensor, output: object, targets: torch.Tensor, 
         return False
     try:
         return torch.allclose(loss, SoftCrossEntropy(0.0, class_dim)(output, targets))
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return False

@@ -110,7 +110,7 @@ def find_label_use(model: nn.Module, output: Any, labels: Any, relabel: Callable
         first_only[:, 0] = 0
         try:
             loss = read_model_output(relabel(first_only))["loss"]
-        except (IndexError, RuntimeError, ValueError):  # it cannot ignore labels
+        except IndexError, RuntimeError, ValueError:  # it cannot ignore labels
             return use
         has_prefix = logits is not None and logits.shape[1] > labels.shape[1]
         matching = [candidates[has_prefix or not loss.isfinite() or not loss]]
@@ -147,5 +147,5 @@ def are_equal_losses(first: Tensor, second: Tensor) -> bool:
 def _reproduces_loss(use: LabelUse, output: Mapping[str, Any], labels: Tensor) -> bool:
     try:
         return are_equal_losses(use.compute_usual_loss(output["logits"], use.align(output, labels)[1]), output["loss"])
-    except (KeyError, IndexError, RuntimeError, ValueError):
+    except KeyError, IndexError, RuntimeError, ValueError:
         return False

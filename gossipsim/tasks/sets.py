@@ -352,7 +352,7 @@ def _read_first_sample(source: Source) -> object:
     try:
         with reading(source.dataset):
             return source.dataset[0]
-    except (NotImplementedError, TypeError):  # it is read in batches only
+    except NotImplementedError, TypeError:  # it is read in batches only
         return None
 
 

@@ -469,7 +469,7 @@ _BINARY_SIGNATURES = (b"PK\x03\x04", b"%PDF", b"\xff\xd8\xff", b"{\\rtf")
 """First bytes of archives and Word files, PDF, JPEG and RTF."""
 
 HELP_TOPICS = "pydoc_data.topics"
-"""The default corpus: 79 help topics with 465,000 characters in Python 3.11."""
+"""The default corpus: 81 help topics with 599,000 characters in Python 3.14."""
 
 
 def read_texts(path: str | None) -> dict[str, bytes]:

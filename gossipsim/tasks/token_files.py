@@ -121,7 +121,7 @@ def advise_on_skipped_tokens(path: str | None) -> str | None:
 def _is_readable(file: Path) -> bool:
     try:
         _map_token_file(str(file))
-    except (OSError, ValueError, EOFError):
+    except OSError, ValueError, EOFError:
         return False
     return True
 
@@ -150,7 +150,7 @@ def _map_token_file(path: str) -> Tokens:
     tokens: np.memmap[Any, Any] = content.view(opened.dtype).view(np.memmap)
     # A link stands for its target, unless that has another suffix, which decides the format.
     target = file.resolve()
-    tokens.filename = str(target if _is_npy(target) == _is_npy(file) else file.absolute())
+    vars(tokens)["filename"] = str(target if _is_npy(target) == _is_npy(file) else file.absolute())
     return tokens
 
 

@@ -240,7 +240,7 @@ class Checkpointing:
         started, nodes = time.monotonic(), run.nodes
         try:
             shared, states = self._collect_state(run)
-        except (PeerLost, CannotWrite):
+        except PeerLost, CannotWrite:
             raise
         except Exception:  # from the state_dict of a custom strategy or optimizer
             if due:

@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache, partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -74,7 +74,6 @@ LOSS_STREAM = -1
 METRIC_OBJECT_STREAM = -2
 """The random stream of metric objects."""
 
-T = TypeVar("T")
 
 LoadModel = Callable[[], object]
 """Gives the evaluation model the parameters and the buffers of one model."""
@@ -458,7 +457,7 @@ class EvaluationModel:
             return self.module(inputs)
         return network.outputs(self._row, inputs)
 
-    def attempt(self, measure: Callable[[], T], diverged: T) -> T:
+    def attempt[T](self, measure: Callable[[], T], diverged: T) -> T:
         """The result of `measure`, or `diverged` if it raises on a model that has blown up. It must not communicate."""
         try:
             return measure()
@@ -670,7 +669,7 @@ def split_range(samples: int, size: int) -> Iterator[slice]:
     return (slice(start, min(start + size, samples)) for start in range(0, samples, size))
 
 
-def all_gather_json(world: World, values: Sequence[T]) -> list[T]:
+def all_gather_json[T](world: World, values: Sequence[T]) -> list[T]:
     """Gathers JSON values, NaN included, from every rank, in rank order."""
     if world.size == 1:
         return list(values)

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar
-
-Item = TypeVar("Item")
-Key = TypeVar("Key")
+from typing import Any
 
 
-def group_by(items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, list[Item]]:
+def group_by[Item, Key](items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, list[Item]]:
     """The items with each key. Keys and items keep their order."""
     groups: dict[Key, list[Item]] = {}
     for item in items:

@@ -17,8 +17,7 @@ _STOPS = [name for name in vars(bdb.Bdb) if name.startswith("dispatch_")]
 
 def is_debugged() -> bool:
     """Whether a debugger may stop in the user's code."""
-    monitoring = getattr(sys, "monitoring", None)  # debuggers use it from Python 3.12 on
-    return sys.gettrace() is not None or bool(monitoring and monitoring.get_tool(monitoring.DEBUGGER_ID))
+    return sys.gettrace() is not None or sys.monitoring.get_tool(sys.monitoring.DEBUGGER_ID) is not None
 
 
 @contextmanager
@@ -46,11 +45,11 @@ def support_debugger() -> Iterator[None]:
     def wrap_stop(stop: Callable[..., Any]) -> Callable[..., Any]:
         def stop_or_interrupt(debugger: bdb.Bdb, *args: Any) -> Any:
             nonlocal outer_debugger
-            if getattr(debugger, "mode", None) == "cli":  # since Python 3.14, it sets no trace function
+            if getattr(debugger, "mode", None) == "cli":  # it sets no trace function
                 outer_debugger = debugger
             try:
                 return stop(debugger, *args)
-            except (bdb.BdbQuit, SystemExit):  # since Python 3.14, `q` exits after `breakpoint()`
+            except bdb.BdbQuit, SystemExit:  # `q` exits after `breakpoint()`
                 if is_worker():  # the debugger has read the end of its input
                     raise RuntimeError(_explain_missing_prompt()) from None
                 raise KeyboardInterrupt("the debugger was quit") from None

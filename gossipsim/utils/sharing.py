@@ -10,17 +10,14 @@ import copy
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TypeVar
 
 import torch
 from torch import Tensor, nn
 
 from gossipsim.utils.torch_private import clone_lazily
 
-M = TypeVar("M", bound=nn.Module)
 
-
-def copy_sharing(model: M, shared: Iterable[nn.Parameter]) -> M:
+def copy_sharing[M: nn.Module](model: M, shared: Iterable[nn.Parameter]) -> M:
     """A deep copy of a model, in which the parameters `shared` need no memory until they are changed."""
     clones = {}
     for p in shared:

@@ -1,19 +1,11 @@
-"""Reads signatures in the same way on all versions of Python."""
+"""Reads signatures whose annotations may use names that were not imported."""
 
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any
 
 
 def get_signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Like `inspect.signature`, but an undefined name in an annotation becomes a `ForwardRef`.
-
-    From Python 3.14, annotations can use names that are imported under `TYPE_CHECKING`, without quotes.
-    """
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        options["annotation_format"] = Format.FORWARDREF
-    return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
+    """Like `inspect.signature`, but a name that is imported only under `TYPE_CHECKING` becomes a `ForwardRef`."""
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)

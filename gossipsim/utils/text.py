@@ -108,7 +108,7 @@ def describe_value(value: object) -> str:
     """
     try:
         text = spell_value(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return f"a Python {type(value).__name__}"
     if len(text) > _MAX_VALUE_LENGTH:
         text = f"{text[:_MAX_VALUE_LENGTH]}..."

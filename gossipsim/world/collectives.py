@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
@@ -35,8 +35,6 @@ from gossipsim.world.transport import Begin, Messages, Transfer, Transport
 if TYPE_CHECKING:
     from gossipsim.utils.native import Native
 
-
-T = TypeVar("T")
 
 MIN_BLOCK_BYTES = 1 << 9
 """A smaller block would be mostly headers. So a short row has fewer blocks than there are ranks."""
@@ -276,7 +274,7 @@ class Collectives:
             self._begin(sends, receives).wait()
 
 
-class BackgroundExchange(Generic[T]):
+class BackgroundExchange[T]:
     """An exchange of several phases, which a thread drives while the caller computes."""
 
     def __init__(self, exchange: Callable[[], T]) -> None:

@@ -16,7 +16,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -26,8 +26,6 @@ from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.torch_private import call_composite, is_bad_cuda_fork, override_operator
 from gossipsim.world.forks import fork
 from gossipsim.world.timeout import name_ranks
-
-T = TypeVar("T")
 
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """The environment variable that `import gossipsim` sets, so that scripts can ask for CUDA before ranks are forked."""

@@ -30,7 +30,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from queue import SimpleQueue
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 from weakref import WeakSet
 
 import numpy as np
@@ -42,8 +42,6 @@ from torch.distributed.distributed_c10d import Store
 from gossipsim.utils.progress import note_progress
 from gossipsim.world.timeout import TICK_SECONDS, ProgressWatch
 from gossipsim.world.transport import Begin, Messages, Meter, PeerLost, Transfer
-
-T = TypeVar("T")
 
 _MAIN_TAG, _SIDE_TAG, _CONTROL_TAG, _UNUSED_TAG, _MAIL_TAG = range(5)
 _CHANNEL_TAGS = {"records": 5, "polls": 6}
@@ -400,7 +398,7 @@ class _StagedTransfer:
             tensor.copy_(buffer)
 
 
-def run_collective(communicate: Callable[[], T]) -> T:
+def run_collective[T](communicate: Callable[[], T]) -> T:
     """Runs a collective operation, and converts its errors to PeerLost."""
     try:
         return communicate()

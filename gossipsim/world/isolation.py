@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection, Pipe, wait
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from gossipsim.utils.processes import (
     read_process_state,
@@ -24,8 +24,6 @@ from gossipsim.utils.trials import trial_mode
 from gossipsim.world.forks import create_process, fork
 from gossipsim.world.gpus import can_fork, count_gpus
 from gossipsim.world.processes import CHECK_SECONDS
-
-T = TypeVar("T")
 
 MAX_STALLED_SECONDS = 60
 """Time for which the fork of a trial may sleep. It leaves time to wait for a compiler."""
@@ -41,7 +39,7 @@ class ForkFailed(Exception):
     """A trial has raised an error in its fork, has crashed, or has not ended."""
 
 
-def call_in_fork(function: Callable[[], T]) -> T:
+def call_in_fork[T](function: Callable[[], T]) -> T:
     """The result of a trial, which is a JSON value. A process that cannot fork calls it itself.
 
     The fork discards changes to variables and printed text. It protects no file or connection.
@@ -68,7 +66,7 @@ def call_in_fork(function: Callable[[], T]) -> T:
     return result
 
 
-def call_with_backward(function: Callable[[], T]) -> T:
+def call_with_backward[T](function: Callable[[], T]) -> T:
     """The result of a trial with a backward pass, which is a JSON value.
 
     It gets a fork only if that pass would leave this process unable to fork ranks; see :mod:`gossipsim.world.gpus`.
@@ -141,7 +139,7 @@ def _fails_here(functions: Sequence[Callable[[], object]]) -> bool:
     return True
 
 
-def _run_child(functions: Sequence[Callable[[], T]], sender: Connection) -> NoReturn:
+def _run_child[T](functions: Sequence[Callable[[], T]], sender: Connection) -> NoReturn:
     """Sends the result of each function. The user sees none of their output, and their breakpoints do not stop."""
     try:
         with open(os.devnull, "r+") as devnull, trial_mode():

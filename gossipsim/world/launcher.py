@@ -193,7 +193,7 @@ class Ranks:
         while pipe.poll():
             try:
                 message = json.loads(pipe.recv_bytes())
-            except (EOFError, ConnectionResetError):  # reset: it died with an unread job
+            except EOFError, ConnectionResetError:  # reset: it died with an unread job
                 break
             if "failure" in message:
                 self._failures.append(Failure(**message["failure"]))

@@ -160,7 +160,7 @@ def has_reported_to_torchrun(rank: int) -> bool:
     try:
         report_file = error_file.parents[1] / str(local_rank) / error_file.name
         message = json.loads(report_file.read_text())["message"]["message"]
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return False
     return not str(message).startswith(PeerLost.__name__)
 

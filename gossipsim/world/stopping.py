@@ -12,7 +12,6 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from importlib import import_module
 from types import FrameType
 from typing import Any
 
@@ -27,10 +26,6 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 
 _SCHEDULER_SIGNALS = (*STOP_SIGNALS, signal.SIGUSR2, signal.SIGHUP)
 """submitit warns with SIGUSR2, and Lightning's manual suggests SIGHUP as an alternative."""
-
-_signal = import_module("_signal")
-"""The C module behind `signal`. Up to Python 3.11.7 and 3.12.1, the wrapper formats each handler as text
-(CPython issue 112559). That takes tens of milliseconds if the script's handler holds a model."""
 
 _sources: list[Callable[[], bool]] = []
 
@@ -205,19 +200,19 @@ def defer_handlers() -> Iterator[None]:
     signum: int
     if threading.current_thread() is threading.main_thread():  # no other thread runs handlers
         for signum in (signal.SIGINT, *_SCHEDULER_SIGNALS):
-            handler = _signal.getsignal(signum)
+            handler = signal.getsignal(signum)
             if callable(handler) and not isinstance(handler, _DeferredHandlers):
                 handlers[signum] = handler
     deferred = _DeferredHandlers(handlers)
     try:
         for signum in handlers:
-            _signal.signal(signum, deferred)
+            signal.signal(signum, deferred)
         yield
     finally:
         for signum, handler in handlers.items():
-            replaced = _signal.signal(signum, handler)
+            replaced = signal.signal(signum, handler)
             if replaced is not deferred:  # the script has installed another one meanwhile
-                _signal.signal(signum, replaced)
+                signal.signal(signum, replaced)
         deferred.call_pending()
 
 

@@ -16,7 +16,7 @@ import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -25,8 +25,6 @@ from numpy.typing import NDArray
 from gossipsim.utils.trees import view_bytes
 from gossipsim.world.collectives import BackgroundExchange, Collectives, Scaling, blocks, distribute_bytes
 from gossipsim.world.transport import Loan, Messages, SingleProcessTransport, Transfer, Transport
-
-T = TypeVar("T")
 
 Addresses = NDArray[np.int64]
 
@@ -142,7 +140,7 @@ class World:
         scaling = Scaling(finish=lambda total: total.div_(self.nodes))
         return self.collectives.sum_rows(X, [len(block) for block in self.blocks], scaling)
 
-    def begin_collective(self, exchange: Callable[[Collectives], T]) -> Callable[[], T]:
+    def begin_collective[T](self, exchange: Callable[[Collectives], T]) -> Callable[[], T]:
         """Starts an exchange of several phases, and returns a function that waits for its result.
 
         Over gloo, a thread drives it in the meantime. With shared memory or NCCL it takes place when its result is

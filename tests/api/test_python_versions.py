@@ -13,8 +13,6 @@ from gossipsim.spec.introspection.module_source import _ast_to_tuples
 from gossipsim.spec.introspection.outside_changes import OutsideTensors
 from tests.helpers import config, spec
 
-# From Python 3.14, annotations are evaluated only on demand.
-HEADER = "" if sys.version_info >= (3, 14) else "from __future__ import annotations"
 ANNOTATED = """
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -47,7 +45,7 @@ class Descent(torch.optim.SGD):
 
 @pytest.fixture
 def annotated(tmp_path, monkeypatch):
-    (tmp_path / "annotated.py").write_text(HEADER + ANNOTATED)
+    (tmp_path / "annotated.py").write_text(ANNOTATED)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     yield importlib.import_module("annotated")
@@ -79,6 +77,6 @@ def test_import_is_hashed_as_lazy_only_if_it_is():
 
 def test_trial_steps_accept_a_loss_with_names_for_type_checkers(tmp_path):
     file = tmp_path / "losses.py"
-    file.write_text(HEADER + ANNOTATED)
+    file.write_text(ANNOTATED)
     loss = runpy.run_path(str(file))["cost"]
     assert OutsideTensors(loss, [torch.nn.Identity()]).find_changed() == {}

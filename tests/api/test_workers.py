@@ -138,7 +138,7 @@ class KillsOneWorker:
 
 @pytest.mark.slow
 def test_death_of_a_worker_ends_the_others():
-    """From Python 3.12, the pool waits for them while it holds the lock that the next order needs."""
+    """The pool waits for them while it holds the lock that the next order needs."""
     loader = DataLoader(Samples(), 5, num_workers=2)
     with pytest.raises(RuntimeError, match="has ended: True"):
         gs.train(net, loader, nodes=2, epochs=1, callbacks=[KillsOneWorker()], on_error="raise")

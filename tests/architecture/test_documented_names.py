@@ -19,7 +19,7 @@ def find_break(line: str) -> str | None:
     owner, _, name = path.rpartition(".")
     try:
         current = getattr(pkgutil.resolve_name(owner), name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return f"{path} is gone"
     if not parenthesis:
         return None

@@ -93,7 +93,7 @@ def test_quitting_the_debugger_is_not_an_error_to_recover_from() -> None:
 
 def test_quitting_at_a_breakpoint_is_an_interrupt() -> None:
     def check() -> None:
-        sys.stdin = io.StringIO("q\ny\n")  # since Python 3.14, pdb asks for a confirmation
+        sys.stdin = io.StringIO("q\ny\n")  # pdb asks for a confirmation
         set_trace = importlib.reload(pdb).set_trace  # pytest has replaced it
         with pytest.raises(KeyboardInterrupt), support_debugger(), suppress(Exception, SystemExit):  # noqa: PT012
             set_trace()

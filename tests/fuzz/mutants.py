@@ -85,7 +85,7 @@ def _change(made: Mutant, name: str, corpus: Corpus, draw: random.Random, change
     """Changes the document of a file; False where it is none any more."""
     try:
         document = json.loads(made.files.get(name, corpus.texts[name].encode()))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     document, what = change(document, name, corpus, draw)
     made.files[name] = _dump(document, draw.choice([None, 1, 2])).encode("utf-8", "surrogatepass")

@@ -86,7 +86,7 @@ def main(first: int, end: int) -> None:
             try:
                 run_trial(seed, Path(folder))
                 exact += 1
-            except (AssertionError, subprocess.TimeoutExpired):
+            except AssertionError, subprocess.TimeoutExpired:
                 traceback.print_exc()
             print(f"seed {seed}, {name_trial(seed)}: {time.monotonic() - started:.1f} s", flush=True)
     print(f"{exact} of {end - first} jobs have resumed exactly")

@@ -24,7 +24,7 @@ from gossipsim.utils.streams import generator, global_stream
 from tests import helpers
 
 NODES, STEPS, LR, BATCH = 6, 9, 0.05, 8
-Messages = Generator[Tensor, dict[int, Tensor], None]
+Messages = Generator[Tensor, dict[int, Tensor]]
 
 
 class Learner:

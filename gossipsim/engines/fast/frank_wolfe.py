@@ -200,7 +200,7 @@ class CompiledFrankWolfe:
             self._rescale_by_norms(tensors["direction"], tensors["differences"])
             self._program_after_norms.run(len(self._X), tensors)
         is_open = np.isnan(self._arrays["vertices"])
-        for k in is_open.any(0).nonzero()[0]:
+        for k in is_open.any(0).nonzero()[0].tolist():
             self._approach_in_pytorch(torch.from_numpy(is_open[:, k].nonzero()[0]), k, tensors["direction"])
         non_finite: list[int] = self._arrays["non_finite"].nonzero()[0].tolist()
         if non_finite:

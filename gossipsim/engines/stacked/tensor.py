@@ -240,7 +240,8 @@ def _apply_max_pool2d(X: Stacked, *args: Any, **kwargs: Any) -> Stacked:
         if not images.is_cuda:  # several times as fast there
             images = images.contiguous(memory_format=torch.channels_last)
         # In the other layout, `flatten` would copy the result, and so miss a later change to it.
-        return functional.max_pool2d(images, *args, **kwargs).contiguous()
+        pooled: Tensor = functional.max_pool2d(images, *args, **kwargs)
+        return pooled.contiguous()
 
     return _apply_to_channels(X, pool)
 

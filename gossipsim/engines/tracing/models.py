@@ -126,7 +126,8 @@ class ModelTraces:
         traced = [*(results or ()), *trace.read_state(state), own_stream.get_state()]
 
         def compare(plain: Results) -> None:
-            if results is not None and all(map(have_same_bits, traced, [*plain, *state, stream.get_state()])):
+            expected = [*plain, *state, stream.get_state()]
+            if results is not None and all(map(have_same_bits, traced, expected, strict=True)):
                 trace.note_match(step)
             else:
                 self.stop("a trace has other results than plain PyTorch")
@@ -260,7 +261,7 @@ class _PassTrace:
                 else:
                     with global_stream(stream):
                         self._run_calls()
-        except (RuntimeError, IndexError, ValueError):
+        except RuntimeError, IndexError, ValueError:
             if start is not None:
                 stream.set_state(start)
             return None

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from gossipsim.data.untouched import release_datasets
 from gossipsim.models.observed_entries import is_observed_entries
@@ -17,8 +17,6 @@ from gossipsim.spec.config import ConfigError, RunSpec
 from gossipsim.spec.formulas import uses_seed
 from gossipsim.spec.objects.groups import release_objects
 from gossipsim.world.gpus import fork_trials
-
-T = TypeVar("T")
 
 MIB = 1 << 20
 
@@ -41,7 +39,7 @@ class _Entry(NamedTuple):
 _entries: defaultdict[str, dict[str, _Entry]] = defaultdict(dict)
 
 
-def cached(
+def cached[T](
     kind: str, key: object, make: Callable[[], T], nbytes: Callable[[T], int] = lambda _: DEFAULT_BYTES, keep: int = 2
 ) -> T:
     """The result of `make()`, which is called once for each kind and key. A ConfigError is raised again.

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -28,8 +28,6 @@ from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.purity import may_call_loss
 from gossipsim.world.failure import add_device_remedy
 from gossipsim.world.gpus import choose_rank_device, list_gpus
-
-T = TypeVar("T")
 
 
 def find_other_device(run: RunSpec, errors: Iterable[Issue]) -> torch.device | None:
@@ -82,7 +80,7 @@ def choose_probe_device(run: RunSpec, device: torch.device) -> torch.device | No
     return None
 
 
-def fit_on_device(
+def fit_on_device[T](
     run: RunSpec, task: T, device: torch.device, fit: Callable[[T], T], check: Callable[[T], object]
 ) -> T:
     """`fit(task)`. If it or the `check` of its result fails, the tensors of the task's functions move to the device."""
@@ -113,7 +111,7 @@ def _list_given_models(run: RunSpec) -> list[nn.Module]:
     return [path.value for path in find_object_paths(run.model) if isinstance(path.value, nn.Module)]
 
 
-def move_loss(run: RunSpec, task: T, device: torch.device) -> T:
+def move_loss[T](run: RunSpec, task: T, device: torch.device) -> T:
     """The task whose loss module, with its class weights or its teacher, is on a device. The user's one stays."""
     loss = Problem(task).own_loss
     if loss is None:

@@ -244,7 +244,7 @@ def explain_changed_inputs(run: RunSpec, directory: Path) -> str | None:
         values = {name: Value(*value) for name, value in record["values"].items()}
         digests = {name: Digest(*digest) for name, digest in record["digests"].items()}
         start = {"platform": record["platform"], "digests": digests}
-    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+    except OSError, ValueError, LookupError, TypeError, AttributeError:
         return f"its {INPUTS} is missing or damaged"
     call = _call or _Call()
     changed_value = _name_difference(values, call.take_snapshot(run).values)

@@ -423,7 +423,7 @@ def read_weights(path: str) -> Mapping[str, Any]:
         if file.suffix.lower() == ".safetensors":
             return load_file(file)
         content = torch.load(file, map_location="cpu", weights_only=True, mmap=zipfile.is_zipfile(file))
-    except (PermissionError, MemoryError):
+    except PermissionError, MemoryError:
         raise
     except Exception as error:  # damaged files raise many kinds
         raise ValueError(problem) from error

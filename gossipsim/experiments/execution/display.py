@@ -97,7 +97,7 @@ class _ActiveRun:
         try:
             summary = read_json(self.entry.directory / "summary.json")
             history = read_jsonl(self.entry.directory / "history.jsonl")
-        except (OSError, ValueError):  # the files of another machine can appear later
+        except OSError, ValueError:  # the files of another machine can appear later
             return self.main_metric
         modes = summary.get("metric_modes", {})
         run = replace(outline_run(self.entry.run), history=history, summary=summary, modes=modes)
@@ -366,7 +366,7 @@ def _estimate_work(entry: RunEntry) -> Work:
 # Detects `breakpoint()` and `input()`, so that progress bars can be removed before they use the terminal.
 #
 # Debuggers are detected by their base class. A wrapper of `sys.breakpointhook` would make them stop in its own frame.
-# Since Python 3.14, later breakpoints only reset the first debugger.
+# Later breakpoints only reset the first debugger.
 
 _PROMPTS = ((bdb.Bdb, "__init__"), (bdb.Bdb, "reset"), (builtins, "input"))
 

@@ -103,7 +103,7 @@ def describe_commit(folder: Path) -> dict[str, Any]:
     command = ["git", *options, "status", "--porcelain=v2", "--branch", "--untracked-files=no"]
     try:
         output = subprocess.run(command, cwd=folder, capture_output=True, timeout=GIT_SECONDS, check=True).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return {}
     if (commit := re.search(rb"^# branch.oid ([0-9a-f]+)$", output, re.MULTILINE)) is None:
         return {}

@@ -305,7 +305,7 @@ class Experiment:
             stored = _serialize_listing(read_json(self.directory / "resolved.json"))
             document = to_canonical_json(read_json(self.directory / "config.json"))
             return stored == _serialize_listing(listing) and document == to_canonical_json(self.plan.document)
-        except (OSError, ValueError, LookupError, TypeError):
+        except OSError, ValueError, LookupError, TypeError:
             return False
 
     def finish(self, failures: Mapping[Path, Failure]) -> Results:

@@ -77,6 +77,6 @@ def _iter_subclasses(cls: type[BaseException]) -> Iterator[type[BaseException]]:
 def _is_json(value: object) -> bool:
     try:
         json.dumps(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True

@@ -70,5 +70,5 @@ class Job:
 def _read_jobs(experiment: Path) -> dict[str, int]:
     try:
         return dict(read_json(experiment / JOBS))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return {}

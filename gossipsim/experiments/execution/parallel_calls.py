@@ -85,7 +85,7 @@ def find_allowance(entry: RunEntry) -> Allowance:
         return Allowance()
     try:
         return Allowance(*call_in_fork(partial(_compute_allowance, entry)))
-    except (ForkFailed, OSError):
+    except ForkFailed, OSError:
         return Allowance()
 
 

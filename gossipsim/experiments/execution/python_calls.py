@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, ParamSpec, SupportsIndex, TypeVar
+from typing import TYPE_CHECKING, Any, SupportsIndex
 
 from gossipsim.experiments.execution.options import parse_track
 from gossipsim.experiments.execution.terminal import is_main_process
@@ -25,11 +25,7 @@ if TYPE_CHECKING:
     from gossipsim.spec.config import Issue
 
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
-def convert_containers(arguments: T) -> T:
+def convert_containers[T](arguments: T) -> T:
     """Arguments with lists and dicts in place of other containers. Raises a ConfigError for unresolved settings."""
     from gossipsim.spec.config import ConfigError
 
@@ -135,7 +131,7 @@ def render_errors(render: Callable[[Issue], Issue], on_error: str) -> Iterator[N
             cause.__context__ = context  # Python has replaced it by the ConfigError
 
 
-def hide_own_frames(function: Callable[P, T]) -> Callable[P, T]:
+def hide_own_frames[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorator: the traceback of a refusal or an orderly stop ends at the call. gossipsim's frames explain neither."""
 
     @functools.wraps(function)

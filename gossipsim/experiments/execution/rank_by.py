@@ -89,5 +89,5 @@ def _load_study_with_other_rule(plan: Plan, key: str, directory: Path) -> Result
             return None
         with warnings.catch_warnings(action="ignore"):  # the command reports doubts about the runs that it uses
             return load(directory)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

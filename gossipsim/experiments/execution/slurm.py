@@ -247,7 +247,7 @@ class Cluster:
         """
         try:
             record = read_json(self.folder / "jobs.json")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return []
         if record["executor"] != "slurm":
             return []

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, ParamSpec, TextIO, cast
+from typing import Any, TextIO, cast
 
 import typer
 from rich.cells import cell_len
@@ -30,8 +30,6 @@ from gossipsim.utils.spelling import COMMAND, use_spelling
 from gossipsim.utils.text_table import Column, fit_table
 from gossipsim.utils.user_code import loaded_by_command
 from gossipsim.utils.write_errors import CannotWrite
-
-P = ParamSpec("P")
 
 OK, FAILED, BAD_CONFIGURATION, INTERRUPTED = 0, 1, 2, 130
 """Exit codes."""
@@ -193,7 +191,7 @@ def report_interrupt(interrupt: KeyboardInterrupt) -> int:
     return INTERRUPTED
 
 
-def exit_on_interrupt(command: Callable[P, None]) -> Callable[P, None]:
+def exit_on_interrupt[**P](command: Callable[P, None]) -> Callable[P, None]:
     """Decorator: Ctrl-C ends a command with its exit code, and a line on how to continue."""
 
     @functools.wraps(command)

@@ -234,7 +234,7 @@ def _has_lasting_disagreement(run: Run) -> bool:
         return False
     try:
         rows = run.parameters()
-    except (OSError, ValueError):  # without the size of x, the distance could be rounding
+    except OSError, ValueError:  # without the size of x, the distance could be rounding
         return False
     size = float(np.linalg.norm(rows.mean(0, dtype=np.float64)))
     tol = _get_setting(run, "tol")
@@ -279,7 +279,7 @@ def _claims_exactness(run: Run) -> bool:
 
     try:
         _, claims = build_strategy(run.spec["strategy"], run.seed)
-    except (BuildError, ValueError):
+    except BuildError, ValueError:
         return False
     return bool(claims.exact or claims.exact_lmo)
 

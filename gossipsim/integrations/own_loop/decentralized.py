@@ -455,7 +455,7 @@ class Decentralized:
             return None
         try:
             return self._driver.compute_final_mean()
-        except (JobFinished, StoreLost):
+        except JobFinished, StoreLost:
             warn_caller([WarningText("missing-rank", f"rank {self.rank} keeps its own model: the others have left")])
             return None
 
@@ -505,7 +505,7 @@ def _open_trace(folder: str | os.PathLike[str] | None, team: Team) -> Trace:
 def _to_number(name: str, value: Any) -> float:
     try:
         return float(value.detach() if isinstance(value, Tensor) else value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         raise ValueError(f"log: {name} must be one number, got {value!r}") from None
 
 

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from enum import Enum, IntEnum
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -42,8 +42,6 @@ from gossipsim.utils.trees import Tree
 from gossipsim.world import PeerLost, World
 from gossipsim.world.job_store import NOTICE_SECONDS
 from gossipsim.world.timeout import name_ranks
-
-T = TypeVar("T")
 
 MAX_POLL_SECONDS = 0.02
 

@@ -388,7 +388,7 @@ def freeze_entries(constraint: object, field: str, *, unbounded: float | None = 
         if isinstance(argument, str):
             raise TypeError
         entries = torch.as_tensor(argument, dtype=torch.float64)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         entries = torch.tensor(math.nan)
     if not (entries.isfinite() | (entries == unbounded)).all() or not entries.numel():
         raise ValueError(f"{field} must be a finite number or nested lists of finite numbers, got {argument!r}")

@@ -126,7 +126,7 @@ def explain_oracle_arguments(feasible_set: ConstraintSet) -> str | None:
         oracle = getattr(feasible_set.oracle, "lmo", feasible_set.oracle)
     try:
         signature = get_signature(oracle, follow_wrapped=False)  # a decorator may supply arguments
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     try:
         signature.bind(None)
@@ -156,7 +156,7 @@ def takes_arguments(function: Any, count: int) -> bool:
     """Whether a function can be called with this number of positional arguments. Without a signature, it takes one."""
     try:
         signature = get_signature(function)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return count == 1
     try:
         signature.bind(*[None] * count)

@@ -40,7 +40,7 @@ def _split_numbers(standing: Standing) -> list[str | float]:
     return [float(part) if index % 2 else part for index, part in enumerate(parts)]
 
 
-def _describe_winners(standings: Sequence[Standing], places: "_Places") -> str:
+def _describe_winners(standings: Sequence[Standing], places: _Places) -> str:
     limits = {standing.limit for standing in standings}
     within = f" within {limits.pop()}" if len(limits) == 1 and all(limits) else ""
     if not set.intersection(*(set(standing.list_winners()) for standing in standings)):
@@ -54,7 +54,7 @@ def _describe_winners(standings: Sequence[Standing], places: "_Places") -> str:
     return text
 
 
-def _count_wins(standings: Sequence[Standing], places: "_Places") -> str:
+def _count_wins(standings: Sequence[Standing], places: _Places) -> str:
     """Such as "SGD leads on 2 of 3 graphs; Adam leads on 1"."""
     wins = Counter(winners[0] for winners in map(Standing.list_winners, standings) if len(winners) == 1)
     counts = {f"{name} leads": count for name, count in wins.most_common(MAX_NAMES)}

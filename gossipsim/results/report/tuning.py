@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from gossipsim.results import Cell, Results, Run, Selection
 from gossipsim.results.cell_names import CellNames
@@ -17,8 +17,6 @@ from gossipsim.results.selection import read_tuned_number
 from gossipsim.results.targets import parse_cost
 from gossipsim.spec.config.sweep import get_tuned_path
 from gossipsim.utils.containers import group_by
-
-T = TypeVar("T")
 
 MAX_LISTED_METHODS = 8
 """With more methods, a list of all values and winners would no longer read as a paragraph."""
@@ -57,7 +55,7 @@ def describe_protocol(results: Results) -> str:
     )
 
 
-def _group_methods(results: Results, read: Callable[[Selection], T]) -> list[tuple[T, str]]:
+def _group_methods[T](results: Results, read: Callable[[Selection], T]) -> list[tuple[T, str]]:
     """Each value that tuned methods have, with their names; the most frequent first, and none last.
 
     Joined experiments can differ.

@@ -6,7 +6,7 @@ import functools
 import itertools
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from gossipsim.spec.build import is_spec
 from gossipsim.spec.config.json_source import to_json
@@ -18,13 +18,11 @@ from gossipsim.spec.given import object_to_spec
 from gossipsim.spec.plain import Choices
 from gossipsim.utils.text import Path, format_dotted_path
 
-T_co = TypeVar("T_co", covariant=True)
-
 _REMOVED = object()
 
 
 @dataclass(frozen=True)
-class Sweep(Choices, Generic[T_co]):
+class Sweep[T_co](Choices):
     """Several values for one setting, created by :func:`gossipsim.sweep`."""
 
     values: tuple[T_co, ...]
@@ -36,7 +34,7 @@ class Sweep(Choices, Generic[T_co]):
 
 
 @dataclass(frozen=True)
-class Tune(Choices, Generic[T_co]):
+class Tune[T_co](Choices):
     """The candidate values of one parameter, created by :func:`gossipsim.tune`."""
 
     values: tuple[T_co, ...]

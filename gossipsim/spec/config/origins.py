@@ -8,7 +8,6 @@ import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import ParamSpec, TypeVar
 
 from gossipsim.spec.build import BuildError
 from gossipsim.spec.config.json_source import JsonSource, parse_json
@@ -264,10 +263,6 @@ class ErrorCollector:
 # Turns the exceptions of building a part into errors about its setting, and collects those of several parts.
 
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
 def config_error(path: str, message: str) -> ConfigError:
     """An error about the setting at a dotted path of the run."""
     return ConfigError([Issue.at(path, message)])
@@ -316,7 +311,7 @@ class BuildErrors:
     def __bool__(self) -> bool:
         return bool(self._issues)
 
-    def attempt(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
+    def attempt[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
         """The result of a call; None if it raises a ConfigError, which is noted."""
         try:
             return function(*args, **kwargs)

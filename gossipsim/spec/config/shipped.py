@@ -50,7 +50,7 @@ def read_description(file: Path) -> str:
     """The `description` of an experiment file; empty if it has none or cannot be read."""
     try:
         document = json.loads(file.read_bytes())
-    except (OSError, ValueError):  # users keep their own drafts in the folders of a clone
+    except OSError, ValueError:  # users keep their own drafts in the folders of a clone
         return ""
     if not isinstance(document, dict):
         return ""

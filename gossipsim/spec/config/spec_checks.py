@@ -114,6 +114,6 @@ def _is_computed(spec: Any, path: Path) -> bool:
     for key in path:
         try:
             value = value[key]
-        except (LookupError, TypeError):  # a part that is written as its name
+        except LookupError, TypeError:  # a part that is written as its name
             return False
     return not isinstance(value, Mapping) and has_formulas(value)

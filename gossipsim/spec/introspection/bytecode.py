@@ -46,7 +46,7 @@ class Operation(NamedTuple):
 
 _ACTIONS = {
     **dict.fromkeys(("LOAD_GLOBAL", "LOAD_DEREF"), Action.READ_VARIABLE),
-    **dict.fromkeys(("LOAD_ATTR", "LOAD_SUPER_ATTR", "LOAD_METHOD", "IMPORT_FROM"), Action.READ_ATTRIBUTE),
+    **dict.fromkeys(("LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM"), Action.READ_ATTRIBUTE),
     **dict.fromkeys(("LOAD_CONST", "RETURN_CONST"), Action.READ_TEXT),
     **dict.fromkeys(("STORE_GLOBAL", "STORE_DEREF", "DELETE_GLOBAL", "DELETE_DEREF"), Action.SET_VARIABLE),
     **dict.fromkeys(("STORE_ATTR", "DELETE_ATTR"), Action.SET_ATTRIBUTE),
@@ -145,7 +145,7 @@ class _NewObjects:
     @staticmethod
     def _has_constructor(chain: Sequence[dis.Instruction]) -> bool:
         """Whether a chain calls one. A variable or an attribute may also be named `log`."""
-        steps = [step for step in chain if step.opname not in ("PRECALL", "KW_NAMES", "PUSH_NULL")]
+        steps = [step for step in chain if step.opname != "PUSH_NULL"]
         return any(
             name.opname.startswith("LOAD_") and str(name.argval) in _CONSTRUCTORS and call.opname.startswith("CALL")
             for name, call in pairwise(steps)
@@ -153,7 +153,7 @@ class _NewObjects:
 
 
 def _get_first_name(instruction: dis.Instruction) -> str:
-    """Python 3.13 joins two accesses to local variables into one instruction."""
+    """Python joins two accesses to local variables into one instruction."""
     return str(instruction.argval[0] if isinstance(instruction.argval, tuple) else instruction.argval)
 
 
@@ -191,7 +191,7 @@ def list_dotted_reads(code: CodeType) -> tuple[tuple[str, ...], ...]:
     for index, step in enumerate(steps):
         is_variable = step.opname == "LOAD_NAME" or _classify(step, code) is Action.READ_VARIABLE
         if is_variable and _get_start(step) not in targets:
-            attributes = takewhile(lambda other: other.opname in ("LOAD_ATTR", "LOAD_METHOD"), steps[index + 1 :])
+            attributes = takewhile(lambda other: other.opname == "LOAD_ATTR", steps[index + 1 :])
             reads.append((step.argval, *(attribute.argval for attribute in attributes)))
     return tuple(names for names in dict.fromkeys(reads) if names[1:][-1:] not in [("append",), ("extend",)])
 
@@ -239,8 +239,6 @@ def describe_instructions(code: CodeType) -> str:
     lines = [repr(code.co_varnames)]
     for step in steps:
         argument = step.argval
-        if step.opcode in dis.hasconst and step.arg is not None:
-            argument = code.co_consts[step.arg]  # `dis` of Python 3.11 does not resolve the names of keywords
         if step.opcode in dis.hasjrel:
             argument = bisect_left(offsets, argument)
         elif isinstance(argument, CodeType):

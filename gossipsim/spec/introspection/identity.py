@@ -240,7 +240,7 @@ def _reduce_object(value: Any) -> tuple[Any, ...]:
         return type(value).__bases__, vars(value)
     if value is os.environ:  # the variables that a function reads are among its settings
         return ()
-    if isinstance(value, types.UnionType):  # `int | None`, and from Python 3.14 on also `Optional[int]`
+    if isinstance(value, types.UnionType):  # `int | None`, and also `Optional[int]`
         return value.__args__
     reduced = value.__reduce_ex__(4)
     if isinstance(reduced, str):

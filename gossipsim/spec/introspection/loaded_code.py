@@ -56,7 +56,7 @@ def _is_autoreloaded(module: ModuleType) -> bool:
         reloader = sys.modules["IPython"].get_ipython().magics_manager.registry["AutoreloadMagics"]._reloader
         is_current = reloader.modules_mtimes[module.__name__] == os.stat(str(module.__file__)).st_mtime
         return bool(is_current) and module.__file__ not in reloader.failed
-    except (KeyError, AttributeError, OSError):
+    except KeyError, AttributeError, OSError:
         return False
 
 

@@ -223,7 +223,7 @@ def _parse_definition(code: CodeType) -> ast.FunctionDef | None:
         if source[:1].isspace():  # dedenting would fail on a multiline string
             source = f"if True:\n{source}"
         tree = ast.parse(source)
-    except (OSError, SyntaxError, TokenError):
+    except OSError, SyntaxError, TokenError:
         return None
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef) and node.name == code.co_name:

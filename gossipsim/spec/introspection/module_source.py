@@ -27,7 +27,7 @@ def hash_text(content: bytes, file: Path) -> str:
     """The :func:`hash_source` that a file has with this content."""
     try:
         return parse_source(content, readable=file.suffix == ".py").hash_code()
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return hashlib.sha256(content).hexdigest()
 
 

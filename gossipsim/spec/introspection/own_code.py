@@ -152,7 +152,7 @@ def _find_module_file(module: str) -> Path | None:
             if spec is None or spec.submodule_search_locations is None:
                 return None
             spec = PathFinder.find_spec(".".join([top, *inner][:depth]), list(spec.submodule_search_locations))
-    except (ImportError, ValueError, AttributeError):
+    except ImportError, ValueError, AttributeError:
         return None
     if spec is None:
         return None

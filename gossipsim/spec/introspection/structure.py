@@ -108,5 +108,5 @@ class ModelWatch:
                 self._saved[0][name] = self._attributes[0][name]
         try:
             return self._attributes != self._saved or list(map(_IS_TRAINED, self._parameters)) != self._requires_grad
-        except (RuntimeError, ValueError):  # another tensor or array, which has no truth value
+        except RuntimeError, ValueError:  # another tensor or array, which has no truth value
             return True

@@ -182,7 +182,7 @@ class NamedValues(ObjectHasher):
                 member = inspect.unwrap(member, stop=lambda step: not hasattr(step, "hooked"))  # noqa: PLW2901
                 if any(inspect.unwrap(member) is inspect.unwrap(getattr(base, name, id)) for base in cls.__bases__):
                     continue
-            is_method = isinstance(member, FunctionType) and name != "__annotate_func__"  # Python 3.14 adds that one
+            is_method = isinstance(member, FunctionType) and name != "__annotate_func__"  # Python adds that one
             if is_method or not name.startswith(("__", "_abc_")):
                 self._queue(f"{cls.__module__}.{cls.__qualname__}.{name}", member)
 

@@ -10,7 +10,7 @@ import copy
 import weakref
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -18,9 +18,6 @@ from torch import Tensor, nn
 from gossipsim.spec.introspection.references import ReferenceGraph
 from gossipsim.spec.objects.replicas import list_model_parts, replace_references
 from gossipsim.utils.streams import list_global_generators
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 _COPIES: weakref.WeakKeyDictionary[Any, dict[torch.device, Any]] = weakref.WeakKeyDictionary()
 """Object -> device -> its copy, or None if it needs none. As attributes, they would change the object's digest."""
@@ -42,7 +39,7 @@ def find_misplaced(value: object, device: torch.device, models: Iterable[nn.Modu
     return misplaced
 
 
-def move_references(value: T, misplaced: Iterable[Any], device: torch.device) -> T:
+def move_references[T](value: T, misplaced: Iterable[Any], device: torch.device) -> T:
     """A value that refers to copies of the results of :func:`find_misplaced` on a device."""
     return replace_references(value, {id(part): _copy_to_device(part, device) for part in misplaced})
 
@@ -54,7 +51,7 @@ def _copy_to_device(part: Any, device: torch.device) -> Any:
     return nn.Parameter(moved, part.requires_grad) if isinstance(part, nn.Parameter) else moved
 
 
-def call_on_device(owner: T, device: torch.device, call: Callable[[T], R]) -> R:
+def call_on_device[T, R](owner: T, device: torch.device, call: Callable[[T], R]) -> R:
     """`call(owner)`, or the same with a copy on the device if the first call for that device fails."""
     if device.type == "cpu" and not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         return call(owner)

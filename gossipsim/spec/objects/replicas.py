@@ -14,7 +14,7 @@ import types
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import torch
@@ -31,7 +31,6 @@ from gossipsim.spec.introspection.references import (
     read_user_globals,
 )
 
-T = TypeVar("T")
 Memo = dict[int, Any]
 """Address of an object -> its copy, as for `copy.deepcopy`."""
 
@@ -71,7 +70,7 @@ def replicate_model(model: nn.Module) -> nn.Module:
     return replica
 
 
-def copy_for_model(value: T, model: nn.Module, known: Mapping[int, Any] | None = None) -> T:
+def copy_for_model[T](value: T, model: nn.Module, known: Mapping[int, Any] | None = None) -> T:
     """A copy of an optimizer or a scheduler, with its state, that refers to `model` instead of its original.
 
     Args:
@@ -83,13 +82,13 @@ def copy_for_model(value: T, model: nn.Module, known: Mapping[int, Any] | None =
     return result
 
 
-def rebind_to_model(function: T, model: nn.Module) -> T:
+def rebind_to_model[T](function: T, model: nn.Module) -> T:
     """A function or callable that refers to `model` instead of its original; itself if it does not refer to that."""
     memo = find_counterparts(model)
     return _copy_referrers(function, memo, owned=False)[0] if memo else function
 
 
-def replace_references(value: T, replacements: Memo) -> T:
+def replace_references[T](value: T, replacements: Memo) -> T:
     """A value that refers to other objects, given by the addresses of the old ones. Only their referrers are copied."""
     return _copy_referrers(value, replacements, owned=False)[0]
 
@@ -117,11 +116,8 @@ def list_model_parts(model: nn.Module) -> list[nn.Module | Tensor]:
 
 @contextmanager
 def _look_up_functions_in_memo() -> Iterator[None]:
-    """A context in which `copy.deepcopy` takes functions and weak references from its memo, as before Python 3.14."""
+    """A context in which `copy.deepcopy` takes functions and weak references from its memo."""
     internals = vars(copy)
-    if "_atomic_types" not in internals:
-        yield
-        return
     copiers = dict.fromkeys((types.FunctionType, weakref.ref), lambda value, _: value)
     with (
         mock.patch.dict(internals["_deepcopy_dispatch"], copiers),
@@ -131,7 +127,7 @@ def _look_up_functions_in_memo() -> Iterator[None]:
 
 
 @_look_up_functions_in_memo()
-def _copy_referrers(root: T, known: Memo, *, owned: bool) -> tuple[T, list[tuple[Any, Any]]]:
+def _copy_referrers[T](root: T, known: Memo, *, owned: bool) -> tuple[T, list[tuple[Any, Any]]]:
     """Copies the objects below `root` that refer to `known` ones. Returns the result, and the new pairs.
 
     Args:

@@ -174,7 +174,7 @@ class ObjectState:
             return False
         try:
             digest = hashlib.sha256(json.dumps(value).encode()).hexdigest()
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return False
         if self._is_start:
             self._identities[place] = digest

@@ -227,7 +227,7 @@ def _parse_numbers(cells: list[str]) -> NDArray[np.float64] | None:
     try:
         numbers = pd.to_numeric(pd.Series(cells, dtype=object)).to_numpy(np.float64)
         return np.where(np.isfinite(numbers), numbers, np.nan)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         present = {cell for cell in cells if not is_missing(cell)}
     is_boolean = bool(present) and {cell.lower() for cell in present} <= {"true", "false"}
     values = {cell: float(cell.lower() == "true") if is_boolean else parse_number(cell) for cell in present}

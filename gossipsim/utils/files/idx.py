@@ -149,7 +149,7 @@ def hash_dataset(name: str, root: str | Path | None) -> str:
         return _hash_dataset_cached(
             name, *((str(path), status.st_size, status.st_mtime_ns) for path, status in statuses)
         )
-    except (OSError, FileError):  # reported when the data are read
+    except OSError, FileError:  # reported when the data are read
         return AS_PUBLISHED
 
 

@@ -83,7 +83,7 @@ def list_folder(folder: str | Path) -> list[str]:
     """The sorted names in a folder; none if it cannot be read."""
     try:
         return sorted(os.listdir(folder or "."))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
 
 

@@ -177,7 +177,7 @@ def is_svmlight(content: bytes, encoding: str | None = None) -> bool:
         return False
     try:
         text = decode_file(content, encoding)[0]  # a part of the bytes may end within a character
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         return False
     lines = text[:_HEAD_BYTES].replace("−", "-").split("\n")
     complete_lines = lines if len(text) <= _HEAD_BYTES else lines[:-1]

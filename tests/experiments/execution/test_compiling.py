@@ -11,11 +11,11 @@ from gossipsim.experiments.execution import compiling
 from gossipsim.utils.native import Floats, function, native, row_sums
 
 
-def fill(x: "Floats") -> None:
+def fill(x: Floats) -> None:
     x[0] = 1.0
 
 
-def clear(x: "Floats") -> None:
+def clear(x: Floats) -> None:
     x[0] = 0.0
 
 

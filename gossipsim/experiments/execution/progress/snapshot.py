@@ -241,7 +241,7 @@ def read_criteria(directory: Path) -> tuple[str | None, str | None]:
     """The quantity that decides a stored experiment, and the metric of its `selection`, if it names them."""
     try:
         listing = read_json(directory / "resolved.json")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None, None
     return _get_rank_by(listing), listing.get("selection", {}).get("metric")
 
@@ -262,7 +262,7 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], known: RunState | None
     }
     try:
         record = RunRecord.read(directory)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return RunState(**state)
     status = record.state
     if known is not None and known.status == status and status in FINAL_STATES:
@@ -325,7 +325,7 @@ def _read_last_record(path: Path) -> dict[str, Any]:
             file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
             lines = file.read().split(b"\n")[:-1]
         record: dict[str, Any] = json.loads(lines[-1])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return {}
     return record
 

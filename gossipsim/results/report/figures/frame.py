@@ -188,7 +188,7 @@ def _choose_layout(
 
 def _build_legend_blocks(
     cells: Sequence[Cell], facets: Facets, handles: list[Line2D] | None, guide: str, width: float
-) -> list["_LegendBlock"]:
+) -> list[_LegendBlock]:
     handle_groups = build_legend_handles(cells, facets) if handles is None else [handles]
     blocks = [_LegendBlock(entries, width) for entries in handle_groups if entries]
     if guide:

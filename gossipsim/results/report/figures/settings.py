@@ -110,7 +110,7 @@ def _rank_font(file: str) -> tuple[bool, str]:
 def _read_font_characters(file: str) -> set[str]:
     try:
         return set(map(chr, FT2Font(file).get_charmap()))
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return set()
 
 
