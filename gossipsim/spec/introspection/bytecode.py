@@ -47,7 +47,7 @@ class Operation(NamedTuple):
 _ACTIONS = {
     **dict.fromkeys(("LOAD_GLOBAL", "LOAD_DEREF"), Action.READ_VARIABLE),
     **dict.fromkeys(("LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM"), Action.READ_ATTRIBUTE),
-    **dict.fromkeys(("LOAD_CONST", "RETURN_CONST"), Action.READ_TEXT),
+    "LOAD_CONST": Action.READ_TEXT,
     **dict.fromkeys(("STORE_GLOBAL", "STORE_DEREF", "DELETE_GLOBAL", "DELETE_DEREF"), Action.SET_VARIABLE),
     **dict.fromkeys(("STORE_ATTR", "DELETE_ATTR"), Action.SET_ATTRIBUTE),
     **dict.fromkeys(("STORE_SUBSCR", "STORE_SLICE"), Action.SET_ITEM),
@@ -64,7 +64,7 @@ _CONSTRUCTORS = frozenset(
 )
 """Functions and methods whose results share no memory with their arguments. Others may return a view."""
 
-_CREATING_INSTRUCTIONS = frozenset({"BUILD_LIST", "LIST_EXTEND", "BUILD_MAP", "BUILD_CONST_KEY_MAP", "UNARY_NEGATIVE"})
+_CREATING_INSTRUCTIONS = frozenset({"BUILD_LIST", "LIST_EXTEND", "BUILD_MAP", "UNARY_NEGATIVE"})
 
 
 def walk_code(code: CodeType) -> Iterator[CodeType]:
@@ -94,7 +94,8 @@ def list_operations(code: CodeType) -> tuple[Operation, ...]:
         new_objects = _NewObjects(block, steps)
         for previous, instruction in pairwise(steps):  # the first one only prepares the frame
             if (action := _classify(instruction, code)) is not None:
-                on_local = any(source in previous.opname for source in ("LOAD_FAST", "CALL", "BINARY_OP"))
+                is_result = any(source in previous.opname for source in ("LOAD_FAST", "CALL", "BINARY_OP"))
+                on_local = is_result and not _is_subscript(previous)
                 operations.append(Operation(action, instruction.argval, on_local, new_objects.owns(instruction)))
     return tuple(operations)
 
@@ -132,12 +133,12 @@ class _NewObjects:
             return False
         if chain[0].opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and _get_first_name(chain[0]) in self._variables:
             # An entry of a new list may be an old object, as in `logs[0].append(loss)`.
-            return not any(step.opname == "BINARY_SUBSCR" and step.positions != instruction.positions for step in chain)
+            return not any(_is_subscript(step) and step.positions != instruction.positions for step in chain)
         return self._has_constructor(chain)
 
     def _creates(self, instruction: dis.Instruction) -> bool:
         if instruction.opname == "BINARY_OP":
-            return instruction.argrepr != "[]"
+            return not _is_subscript(instruction)
         if instruction.opname.startswith("CALL"):
             return self._has_constructor(self._chains.get(_get_start(instruction), ()))
         return instruction.opname in _CREATING_INSTRUCTIONS
@@ -150,6 +151,10 @@ class _NewObjects:
             name.opname.startswith("LOAD_") and str(name.argval) in _CONSTRUCTORS and call.opname.startswith("CALL")
             for name, call in pairwise(steps)
         )
+
+
+def _is_subscript(instruction: dis.Instruction) -> bool:
+    return instruction.opname == "BINARY_OP" and instruction.argrepr == "[]"
 
 
 def _get_first_name(instruction: dis.Instruction) -> str:

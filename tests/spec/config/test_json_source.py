@@ -61,7 +61,7 @@ def test_parser_never_raises_or_accepts_invalid_json(text: str) -> None:
         ('{"a":\n -Infinity}', 1, "expected a finite number"),
         ("[1,\n1e400]", 2, "expected a finite number"),
         ("[" + "9" * 5000 + "]", 1, "too large"),
-        ('{"a": 1,\n}', 2, "trailing commas"),
+        ('{"a": 1,\n}', 1, "trailing comma"),
         ('{"a": 1\n"b": 2}', 2, "Expecting ',' delimiter"),
         ('{"a": True}', 1, "at 'True}'; JSON has true, false, null"),
         ("{'a': 1}", 1, "double quotes"),
