@@ -1,4 +1,4 @@
-"""What the clients of an asynchronous server have received: a model, its buffers and the learning rates of that time.
+"""What the clients of an asynchronous server have received: a model, its buffers and the scheduled rates of that time.
 
 A client's steps are computed only when its result arrives, so they must start from these values. Each operation touches
 the rows of the given clients only, so its cost does not grow with the number of clients.
@@ -87,8 +87,9 @@ class Received:
         return self._nodes.rows("received rates", groups, torch.float64)
 
     def _list_groups(self, k: int) -> list[dict[str, Any]]:
-        """The parameter groups with a learning rate. The nodes of a rehearsal may have no optimizers."""
-        optimizers = self._nodes.engine.optimizers
-        if not optimizers:
+        """The parameter groups whose learning rate a schedule changes. Reading a stored rate waits for a GPU."""
+        engine = self._nodes.engine
+        if not engine.schedulers:
             return []
+        optimizers = engine.optimizers
         return [group for group in optimizers[k].param_groups if group.get("lr") is not None]
