@@ -372,7 +372,7 @@ def test_candidates_do_not_show_their_test_metrics(stage: Any, shown: str) -> No
 @pytest.mark.parametrize(
     ("stage", "selection", "shown"),
     [
-        ("tuning", None, "val accuracy 0.7 (averaged model)"),
+        ("tuning", None, "val accuracy 0.6 (nodes)"),
         (None, "val_loss", "val loss 2 "),
         ("both", "best_val_loss", "best val loss 1 "),
         ("tuning", "steps_to_val_loss_1.5", "steps to val loss 1.5 3 "),

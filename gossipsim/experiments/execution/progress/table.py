@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -285,7 +286,10 @@ def _format_ranked_metric(run: Run, rank_by: str | None) -> str:
 
 
 def _format_score(run: Run, name: str, value: float) -> str:
-    text = f"{name} {clamp_rounding_error(value, name, [run]):.4g}"
+    number = f"{clamp_rounding_error(value, name, [run]):.4g}"
+    if of_nodes := re.fullmatch(r"local_(.+)_mean", name):
+        return f"{of_nodes[1]} {number} (nodes)"
+    text = f"{name} {number}"
     default = choose_metric([run])
     has_note = default.note and (default.metric == name or is_error(name))
     is_pruned = "_pruned_" in name  # only the averaged model is pruned, and the name fills a narrow line
