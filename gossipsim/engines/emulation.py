@@ -64,7 +64,7 @@ def find_emulated_step_type(optimizer: Optimizer) -> str | None:
     """The emulated type in which a built-in optimizer multiplies, or None. Others show it in their first step."""
     if type(optimizer).__module__.partition(".")[0] not in BUILT_IN_PACKAGES:
         return None
-    is_of_torch = type(optimizer) is getattr(torch.optim, "Muon", None)  # it has no setting for the type
+    is_of_torch = type(optimizer) is torch.optim.Muon  # it has no setting for the type
     types = ["bfloat16"] if is_of_torch else [group.get("ns_dtype") for group in optimizer.param_groups]
     return next((name for name in types if name in list_emulated_types()), None)
 

@@ -27,7 +27,7 @@ from gossipsim.spec.introspection.structure import (
 )
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, global_stream
-from gossipsim.utils.torch_private import get_buffer_slots, get_parameter_slots, get_step_hooks, may_have_global_hooks
+from gossipsim.utils.torch_private import get_buffer_slots, get_parameter_slots, get_step_hooks, has_global_hooks
 
 DescribedFeatures = Iterator[tuple[Feature, str]]
 """Features, each with a description for the user."""
@@ -141,7 +141,7 @@ def _describe_settings(recipe: NodeConfig, on_gpu: bool) -> DescribedFeatures:
         Feature.OTHER_GENERATORS: recipe.uses_non_torch_rng and "the model draws from numpy.random or random",
         Feature.CLIPPING: recipe.clip_grad_norm is not None and "clip_grad_norm is applied per node",
         Feature.AUGMENTATION: recipe.augment is not None and "batches are augmented",
-        Feature.GLOBAL_HOOKS: may_have_global_hooks() and GLOBAL_HOOKS_REASON,
+        Feature.GLOBAL_HOOKS: has_global_hooks() and GLOBAL_HOOKS_REASON,
     }
     return ((feature, description) for feature, description in settings.items() if isinstance(description, str))
 

@@ -55,7 +55,7 @@ from gossipsim.engines.queries import Query, copy_buffers, differentiate_losses,
 from gossipsim.spec.objects.optimizers import list_parameters
 from gossipsim.utils.progress import note_progress
 from gossipsim.utils.streams import NonTorchRngs, draw_seed, global_stream, redirect_all_rngs
-from gossipsim.utils.torch_private import get_step_hooks, may_have_global_hooks
+from gossipsim.utils.torch_private import get_step_hooks, has_global_hooks
 from gossipsim.utils.trees import Tree
 from gossipsim.utils.trials import is_trial
 
@@ -529,7 +529,7 @@ class LoopEngine(Engine):
             # The closure enters the model's stream itself, so the step around it needs another one.
             with redirect_all_rngs(streams.of("step", k)):
                 yield
-        elif is_from_torch and not get_step_hooks(node.optimizer) and not may_have_global_hooks():
+        elif is_from_torch and not get_step_hooks(node.optimizer) and not has_global_hooks():
             with global_stream(streams.of("model", k)):
                 yield
         else:

@@ -22,7 +22,7 @@ from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.queries import Query
 from gossipsim.engines.tracing.models import ModelTraces, Results
 from gossipsim.optim.roles import share_roles
-from gossipsim.utils.torch_private import may_have_global_hooks
+from gossipsim.utils.torch_private import has_global_hooks
 from gossipsim.utils.trees import Tree
 
 
@@ -101,7 +101,7 @@ class QuickLoopEngine(LoopEngine):
 
     def _get_joint(self, rows: Sequence[int]) -> JointOptimizer | None:
         """The optimizer for a step of these nodes; None if they step separately."""
-        if self._joint is None or len(rows) < len(self._nodes) or may_have_global_hooks():
+        if self._joint is None or len(rows) < len(self._nodes) or has_global_hooks():
             return None
         if not self._has_stepped:
             self._has_stepped = True

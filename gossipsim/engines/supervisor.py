@@ -19,7 +19,7 @@ from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.support import GLOBAL_HOOKS_REASON, UNEQUAL_BATCHES, Unstackable, format_refusal
 from gossipsim.spec.introspection.python_code import CodeReport
 from gossipsim.utils.spelling import spell_setting
-from gossipsim.utils.torch_private import may_have_global_hooks, pytree
+from gossipsim.utils.torch_private import has_global_hooks, pytree
 from gossipsim.utils.trees import Tree
 from gossipsim.world import World
 
@@ -224,7 +224,7 @@ class EngineSupervisor:
             )
 
     def _find_unsupported_change(self) -> str | None:
-        if may_have_global_hooks():
+        if has_global_hooks():
             return GLOBAL_HOOKS_REASON
         if self._compiled_code is None:
             return None

@@ -13,8 +13,6 @@ from dataclasses import dataclass, field
 from enum import Enum, IntEnum
 from typing import NamedTuple
 
-from gossipsim.utils.torch_private import CAN_INSPECT
-
 
 class Feature(Enum):
     """A way in which a run differs from a pure model, with an elementwise optimizer, on fixed tensors."""
@@ -196,9 +194,7 @@ STACKED = Support(
 # Why an engine does not take a run, or cannot continue it.
 
 
-GLOBAL_HOOKS_REASON = (
-    "there are global hooks for modules or optimizers" if CAN_INSPECT else "this version of PyTorch hides its hooks"
-)
+GLOBAL_HOOKS_REASON = "there are global hooks for modules or optimizers"
 UNEQUAL_BATCHES = "the augmentation changes the shape or type of batches"
 
 

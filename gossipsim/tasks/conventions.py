@@ -28,7 +28,7 @@ from gossipsim.tasks.outputs import (
     reshape_as_target,
 )
 from gossipsim.utils.streams import seeded
-from gossipsim.utils.torch_private import may_be_modified
+from gossipsim.utils.torch_private import is_modified
 from gossipsim.utils.trials import TRIAL_ERRORS
 
 Function = Callable[[Any, Any], Any]
@@ -227,7 +227,7 @@ def find_call(function: Function, output: object, target: object, *, boolean: bo
     for logits, as_boolean in _list_forms(output, boolean=boolean):
         call, copy = Call(function, logits, as_boolean), target.clone()
         if try_call(call, output, copy) is not None:
-            return replace(call, copies=may_be_modified(copy), reshaped=_is_broadcasting(call, output, target))
+            return replace(call, copies=is_modified(copy), reshaped=_is_broadcasting(call, output, target))
     return Call(function, logits=find_logits(output) is not None)
 
 

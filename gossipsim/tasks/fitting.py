@@ -38,7 +38,7 @@ from gossipsim.tasks.set_reading import may_ignore
 from gossipsim.tasks.signatures import find_objective, find_transformer
 from gossipsim.tasks.text_samples import TextReading
 from gossipsim.utils.named_warnings import WarningText
-from gossipsim.utils.torch_private import may_be_modified, pytree
+from gossipsim.utils.torch_private import is_modified, pytree
 from gossipsim.utils.trials import TRIAL_ERRORS
 
 _NO_ACCURACY = WarningText(
@@ -69,7 +69,7 @@ def fit_to_tensors(
         task = _fit_functions(task, output, targets, in_training, measured=measured)
         task = task.with_changes(reductions=_find_reductions(task, targets, len(targets)))
     # A model that differentiates its input often calls `requires_grad_` on it.
-    return task.with_conventions(copies_inputs=type(inputs) is Tensor and (needs_grad or may_be_modified(inputs)))
+    return task.with_conventions(copies_inputs=type(inputs) is Tensor and (needs_grad or is_modified(inputs)))
 
 
 def _call_in_both_modes(model: nn.Module, inputs: Tensor) -> tuple[Any, Any, bool]:

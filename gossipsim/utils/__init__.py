@@ -45,5 +45,5 @@ Imports
 
 PyTorch
     functional      calls a model with other values of its parameters
-    torch_private   its private APIs, with fallbacks
+    torch_private   its private APIs
 """

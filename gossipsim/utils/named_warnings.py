@@ -299,9 +299,7 @@ WARNINGS = {
     "launch-setup": Explanation(
         "The way that processes were started prevents connecting or recovering them.", "Start them as the message says."
     ),
-    "platform-limit": Explanation(
-        "This system or version of torch lacks a feature.", "Use Linux, or update gossipsim."
-    ),
+    "platform-limit": Explanation("This operating system lacks a feature.", "Use Linux."),
     "missing-rank": Explanation(
         "A rank is silent, gone, idle or catching up.", "Check its log if you did not expect that."
     ),

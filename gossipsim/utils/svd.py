@@ -7,16 +7,16 @@ from torch import Tensor
 MAX_CHEAP_SIDE = 256
 """Smaller side of a matrix up to which a full decomposition takes only milliseconds."""
 
-_VARIES = torch.__version__ >= "2.16"  # torch compares versions, not texts
-"""Whether the last bits of torch's SVD in float64 can change from call to call, as seen on an Intel Xeon."""
-
 _MAX_SMALL_SIDE = 25
 """LAPACK takes another algorithm up to this size, whose results were not seen to vary."""
 
 
 def compute_svd(A: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """`torch.linalg.svd(A, full_matrices=False)`, but by numpy if torch might not repeat its result."""
-    may_vary = _VARIES and A.is_cpu and A.dtype == torch.float64 and min(A.shape[-2:]) > _MAX_SMALL_SIDE
+    """`torch.linalg.svd(A, full_matrices=False)`, but by numpy if torch might not repeat its result.
+
+    The last bits of torch's SVD in float64 can change from call to call, as seen on an Intel Xeon.
+    """
+    may_vary = A.is_cpu and A.dtype == torch.float64 and min(A.shape[-2:]) > _MAX_SMALL_SIDE
     needs_gradient = A.requires_grad and torch.is_grad_enabled()
     if may_vary and not needs_gradient and A.isfinite().all():
         U, S, Vh = map(torch.tensor, np.linalg.svd(A.detach().numpy(), full_matrices=False))

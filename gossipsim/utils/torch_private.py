@@ -1,36 +1,28 @@
-"""The private APIs of PyTorch that gossipsim uses, each with a fallback for a version that no longer has it.
+"""The private APIs of PyTorch that gossipsim uses, so that a change in a release of torch affects only this file.
 
-Fallbacks cost time or memory, except those that :func:`describe_lost_behavior` reports. If hooks or the tensors of
-modules cannot be inspected, :func:`may_have_global_hooks` is always true, so every run uses the engine "loop".
+They concern hooks, the memory and version counters of tensors, devices, the compiler, process groups and operators.
+`tests/utils/test_torch_private.py` lists the names, and fails if the installed torch lacks one.
 """
 
 from __future__ import annotations
 
-import inspect
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import wraps
 from importlib import import_module
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils import _pytree
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.data._utils import signal_handling
 
-from gossipsim.utils.named_warnings import WarningText
-
-if TYPE_CHECKING:
-    import torch.utils._pytree
-
-    pytree = torch.utils._pytree
-else:
-    pytree = sys.modules.get("torch.utils._pytree") or import_module("torch.utils.pytree")
+pytree = _pytree
 """Flattens nested containers of tensors, including the classes that other packages register."""
-
-# Hooks, and the tensors of a module
 
 _FORWARD_HOOKS = ("_forward_pre_hooks", "_forward_hooks")
 _BACKWARD_HOOKS = ("_backward_pre_hooks", "_backward_hooks")
@@ -38,17 +30,9 @@ _TENSOR_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
 _STEP_HOOKS = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
 _GLOBAL_REGISTRIES = [
-    *(getattr(nn.modules.module, f"_global{name}", None) for name in (*_FORWARD_HOOKS, *_BACKWARD_HOOKS)),
-    *(vars(sys.modules[Optimizer.__module__]).get(f"_global_optimizer_{when}_hooks") for when in ("pre", "post")),
+    *(getattr(nn.modules.module, f"_global{name}") for name in (*_FORWARD_HOOKS, *_BACKWARD_HOOKS)),
+    *(getattr(sys.modules[Optimizer.__module__], f"_global_optimizer_{when}_hooks") for when in ("pre", "post")),
 ]
-
-CAN_INSPECT = (
-    None not in _GLOBAL_REGISTRIES
-    and all(hasattr(nn.Identity(), name) for name in (*_FORWARD_HOOKS, *_BACKWARD_HOOKS, "_parameters", "_buffers"))
-    and all(hasattr(Tensor, name) for name in _TENSOR_HOOKS)
-    and all(name in Optimizer.__annotations__ for name in _STEP_HOOKS)
-)
-"""Whether this version of PyTorch keeps hooks and tensors where the functions below read them."""
 
 
 FORWARD_PRE_HOOKS = _FORWARD_HOOKS[0]
@@ -66,12 +50,11 @@ class PassiveHook:
             self._method(optimizer)
 
 
-def may_have_global_hooks() -> bool:
-    """Whether there are hooks for all modules or all optimizers, or hooks cannot be inspected."""
-    if not CAN_INSPECT:
-        return True
-    registries: list[Any] = _GLOBAL_REGISTRIES
-    return any(registries) and any(type(hook) is not PassiveHook for hooks in registries for hook in hooks.values())
+def has_global_hooks() -> bool:
+    """Whether there are hooks for all modules or all optimizers."""
+    if not any(_GLOBAL_REGISTRIES):
+        return False
+    return any(type(hook) is not PassiveHook for hooks in _GLOBAL_REGISTRIES for hook in hooks.values())
 
 
 def get_forward_hooks(module: nn.Module) -> list[Callable[..., Any]]:
@@ -109,66 +92,52 @@ def step_without_hooks(optimizer: Optimizer) -> None:
 
 
 def _read_hooks(owner: object, registries: tuple[str, ...]) -> list[Callable[..., Any]]:
+    """A tensor without hooks has None for them, and an optimizer that skips `Optimizer.__init__` has no attribute."""
     return [hook for name in registries for hook in (getattr(owner, name, None) or {}).values()]
 
 
 def get_parameter_slots(module: nn.Module) -> dict[str, Any]:
-    """The module's own parameters, including None. If :data:`CAN_INSPECT`, any tensor can be assigned to an entry."""
-    return module._parameters if CAN_INSPECT else dict(module.named_parameters(recurse=False))
+    """The module's own parameters, including None. Any tensor can be assigned to an entry."""
+    return module._parameters
 
 
 def get_buffer_slots(module: nn.Module) -> dict[str, Any]:
     """Like :func:`get_parameter_slots`, for buffers."""
-    return module._buffers if CAN_INSPECT else dict(module.named_buffers(recurse=False))
+    return module._buffers
 
 
 def convert_tensors(model: nn.Module, convert: Callable[[Tensor], Tensor]) -> None:
     """Converts all parameters and buffers in place, as `model.to` does."""
-    if (apply := getattr(model, "_apply", None)) is not None:
-        apply(convert)
-        return
-    for tensor in (*model.parameters(), *model.buffers()):
-        tensor.data = convert(tensor.data)
+    model._apply(convert)  # type: ignore[no-untyped-call]
 
 
 def is_batch_norm(module: nn.Module) -> bool:
     """Whether a module derives from the private base class of all BatchNorm layers."""
-    return isinstance(module, getattr(nn.modules.batchnorm, "_BatchNorm", _PUBLIC_BATCH_NORMS))
+    return isinstance(module, nn.modules.batchnorm._BatchNorm)
 
 
-_PUBLIC_BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
-
-# Tensors
-
-disable_subclass_dispatch: Callable[[], AbstractContextManager[None]] = (
-    vars(torch._C).get("DisableTorchFunctionSubclass") or vars(torch._C)["DisableTorchFunction"]
-)
+disable_subclass_dispatch: Callable[[], AbstractContextManager[None]] = torch._C.DisableTorchFunctionSubclass
 """A context in which subclasses of Tensor behave like plain tensors."""
 
 
 def clone_lazily(tensor: Tensor) -> Tensor:
-    """A copy that shares the memory until one of the two is written; an ordinary copy as the fallback."""
-    clone: Tensor = getattr(torch, "_lazy_clone", torch.clone)(tensor)
-    return clone
+    """A copy that shares the memory until one of the two is written."""
+    return torch._lazy_clone(tensor)
 
 
 def copy_all(targets: list[Tensor], sources: list[Tensor]) -> None:
-    """Copies tensors with a few kernels; with one for each tensor as the fallback."""
-    if hasattr(torch, "_foreach_copy_"):
-        torch._foreach_copy_(targets, sources)
-        return
-    for target, source in zip(targets, sources, strict=True):
-        target.copy_(source)
+    """Copies tensors with a few kernels."""
+    torch._foreach_copy_(targets, sources)
 
 
 def get_storage_address(tensor: Tensor) -> int:
-    """The address of a tensor's memory. Unlike the fallback `data_ptr()`, it does not count as a write."""
-    return int(getattr(torch._C, "_data_address", Tensor.data_ptr)(tensor))
+    """The address of a tensor's memory. Unlike `data_ptr()`, it does not count as a write."""
+    return int(torch._C._data_address(tensor))  # type: ignore[attr-defined]
 
 
-def may_be_modified(tensor: Tensor) -> bool:
-    """Whether an in-place operation has changed a tensor since its creation, or that is unknown."""
-    return bool(getattr(tensor, "_version", 1))
+def is_modified(tensor: Tensor) -> bool:
+    """Whether an in-place operation has changed a tensor since its creation."""
+    return tensor._version > 0
 
 
 def list_versions(tensors: Sequence[Tensor]) -> list[object]:
@@ -176,57 +145,50 @@ def list_versions(tensors: Sequence[Tensor]) -> list[object]:
     return list(map(_READ_VERSION, tensors))
 
 
-_READ_VERSION = attrgetter("_version" if hasattr(Tensor, "_version") else "dtype")
+_READ_VERSION = attrgetter("_version")
 
 
-def get_version(tensor: Tensor) -> object:
-    """A value that changes with every in-place operation on a tensor; a constant as the fallback."""
-    return getattr(tensor, "_version", None)
-
-
-# Workers of DataLoaders
+def get_version(tensor: Tensor) -> int:
+    """A counter that grows with every in-place operation on a tensor."""
+    return tensor._version
 
 
 def override_worker_signals(set_handlers: Callable[[], None]) -> None:
-    """Makes this worker call a function after torch has installed its signal handlers. The fallback does nothing."""
-    with suppress(ImportError, AttributeError):
-        handling: Any = import_module("torch.utils.data._utils.signal_handling")
-        set_handlers_of_torch = handling._set_worker_signal_handlers
+    """Makes this worker of a DataLoader call a function after torch has installed its signal handlers."""
+    handling: Any = signal_handling
+    set_handlers_of_torch = handling._set_worker_signal_handlers
 
-        def set_all_handlers() -> None:
-            set_handlers_of_torch()
-            set_handlers()
+    def set_all_handlers() -> None:
+        set_handlers_of_torch()
+        set_handlers()
 
-        handling._set_worker_signal_handlers = set_all_handlers
-
-
-# Devices
+    handling._set_worker_signal_handlers = set_all_handlers
 
 
 def is_bad_cuda_fork() -> bool:
-    """Whether this process was forked after CUDA had been initialized. If that is unknown, CUDA reports it later."""
-    return bool(getattr(torch.cuda, "_is_in_bad_fork", bool)())
+    """Whether this process was forked after CUDA had been initialized."""
+    return bool(torch.cuda._is_in_bad_fork())
 
 
 def has_native_bf16() -> bool:
-    """Whether the CPU is known to compute in bf16 without emulation."""
-    return bool(getattr(torch.cpu, "_is_avx512_bf16_supported", bool)())
+    """Whether the CPU computes in bf16 without emulation."""
+    return torch.cpu._is_avx512_bf16_supported()
 
 
 def has_onednn_kernels(name: str) -> bool:
-    """Whether oneDNN is known to have kernels for "bf16" or "fp16" on this CPU."""
-    return bool(getattr(torch.ops.mkldnn, f"_is_mkldnn_{name}_supported", bool)())
+    """Whether oneDNN has kernels for "bf16" or "fp16" on this CPU."""
+    if not torch.backends.mkldnn.is_available():  # type: ignore[no-untyped-call]
+        return False  # a build without oneDNN, such as that for macOS, lacks the operator below
+    return bool(getattr(torch.ops.mkldnn, f"_is_mkldnn_{name}_supported")())
 
-
-# PyTorch's compiler, whose import takes as long as that of torch itself
 
 _COMPILER = "torch._dynamo"
+"""PyTorch's compiler, whose import takes as long as that of torch itself."""
 
 
 def import_compiler() -> None:
     """Imports the compiler ahead of the first optimizer: before ranks are forked, or before a measurement."""
-    with suppress(ImportError):
-        import_module(_COMPILER)
+    import_module(_COMPILER)
 
 
 def defer_compiler() -> AbstractContextManager[object]:
@@ -273,23 +235,19 @@ def _set_grad_mode(step: Callable[..., Any]) -> Callable[..., Any]:
     return method
 
 
-# Kernels of operators
-
-
 def override_operator(name: str, kernel: Callable[..., Any], keys: Iterable[str]) -> AbstractContextManager[object]:
-    """Gives a composite operator of aten a kernel for some dispatch keys, if this version of torch allows it.
+    """Gives a composite operator of aten a kernel for some dispatch keys.
 
     Returns:
         A context whose end removes the kernel.
     """
     restore = ExitStack()
-    with suppress(AttributeError, RuntimeError):
-        operator = getattr(torch.ops.aten, name).default
-        if hasattr(operator, "decompose"):
-            restore.callback(operator._dispatch_cache.clear)  # torch.compile would keep looking for the kernel
-            library = restore.enter_context(torch.library._scoped_library("aten", "IMPL"))
-            for key in keys:
-                library.impl(name, kernel, key)
+    operator = getattr(torch.ops.aten, name).default
+    restore.callback(operator._dispatch_cache.clear)  # torch.compile would keep looking for the kernel
+    library = restore.enter_context(torch.library._scoped_library("aten", "IMPL"))
+    with suppress(RuntimeError):  # the user's code has registered a kernel of its own, which stays
+        for key in keys:
+            library.impl(name, kernel, key)
     return restore
 
 
@@ -297,8 +255,6 @@ def call_composite(name: str, *args: Any, **kwargs: Any) -> Any:
     """Calls torch's own implementation of an operator that :func:`override_operator` has replaced."""
     return getattr(torch.ops.aten, name).default.decompose(*args, **kwargs)
 
-
-# Loss scaling and process groups
 
 HANDLES_LOSS_SCALING = "_step_supports_amp_scaling"
 """With this attribute, GradScaler always calls an optimizer's `step`, and sets its `grad_scale` and `found_inf`.
@@ -313,69 +269,42 @@ def mark_as_stepped(optimizer: Optimizer) -> None:
 
 
 def list_non_persistent_buffers(module: nn.Module) -> set[str]:
-    """The names of the module's own buffers that its `state_dict` leaves out; none as the fallback."""
-    return getattr(module, "_non_persistent_buffers_set", set())
+    """The names of the module's own buffers that its `state_dict` leaves out."""
+    return module._non_persistent_buffers_set
 
 
 def get_active_ddp() -> nn.Module | None:
-    """The DistributedDataParallel whose forward pass is running; None as the fallback."""
-    return getattr(nn.parallel.DistributedDataParallel, "_active_ddp_module", None)
-
-
-def describe_lost_behavior() -> list[str]:
-    """A warning for each private name that this version lacks, and whose fallback changes a user's own loop."""
-    losses = []
-    if HANDLES_LOSS_SCALING not in inspect.unwrap(torch.amp.GradScaler.step).__code__.co_consts:
-        losses.append(f"{HANDLES_LOSS_SCALING}, so a rank falls one step behind when its gradient overflows")
-    if not hasattr(nn.parallel.DistributedDataParallel, "_active_ddp_module"):
-        losses.append("_active_ddp_module, so DDP around the model is not noticed")
-    if not hasattr(nn.Identity(), "_non_persistent_buffers_set"):
-        losses.append("_non_persistent_buffers_set, so caches are averaged and saved like other buffers")
-    if not hasattr(Tensor, "_version"):
-        losses.append("Tensor._version, so changes of weights outside of the optimizer are not noticed")
-    return [
-        WarningText(
-            "platform-limit", f"torch {torch.__version__} has no {loss}; update gossipsim, or use an earlier torch"
-        )
-        for loss in losses
-    ]
+    """The DistributedDataParallel whose forward pass is running, if any."""
+    return nn.parallel.DistributedDataParallel._active_ddp_module
 
 
 def allows_graph_breaks() -> bool:
-    """While `torch.compile` traces: whether it may leave the graph, unlike with `fullgraph`. True as the fallback."""
-    with suppress(KeyError, AttributeError):
-        tracer = sys.modules["torch._dynamo.symbolic_convert"].InstructionTranslator.current_tx()
-        return not (tracer.one_graph or getattr(tracer, "error_on_graph_break", False))
-    return True
+    """While `torch.compile` traces: whether it may leave the graph, unlike with `fullgraph`."""
+    tracer = getattr(sys.modules["torch._dynamo.symbolic_convert"].tls, "current_tx", None)
+    if tracer is None:  # `torch.export` runs the model without this tracer
+        return True
+    return not (tracer.one_graph or tracer.error_on_graph_break)
 
 
 vars(allows_graph_breaks)["_dynamo_marked_constant"] = True  # `assume_constant_result`, which would import Dynamo
 
 
 def has_compiled() -> bool:
-    """Whether `torch.compile` has traced any code in this process. If in doubt, whether it was imported."""
+    """Whether `torch.compile` has traced any code in this process."""
     frames = sys.modules.get("torch._dynamo.convert_frame")
-    return frames is not None and bool(getattr(frames, "FRAME_COUNTER", True))
+    return frames is not None and frames.FRAME_COUNTER > 0
 
 
 def is_tagged_by_compiler(module: nn.Module) -> bool:
     """Whether `torch.compile` refers weakly to a module, as to all that are created after its first use."""
-    with suppress(KeyError, AttributeError):
-        return module in sys.modules["torch._dynamo.mutation_guard"].GenerationTracker.generation_values
-    return False
-
-
-def get_group_store(group: Any) -> Any:
-    """The store of a process group. torch 2.7 has no public method for it."""
-    if hasattr(group, "get_group_store"):
-        return group.get_group_store()
-    return vars(torch.distributed.distributed_c10d)["_get_process_group_store"](group)
+    guards = sys.modules.get("torch._dynamo.mutation_guard")
+    return guards is not None and module in guards.GenerationTracker.generation_values
 
 
 def read_group_timeout(group: Any) -> float | None:
-    """The timeout of a process group in seconds; None if it cannot be read."""
+    """The timeout of a process group in seconds; None if its backend has no options, as with MPI."""
     for device in ("cpu", "cuda"):
-        with suppress(AttributeError, RuntimeError):
+        with suppress(AttributeError, RuntimeError):  # a group may have no backend for this device
             return float(group._get_backend(torch.device(device)).options._timeout.total_seconds())
     return None
 
@@ -396,9 +325,6 @@ def strip_compiled(name: str) -> str:
     'head.weight'
     """
     return ".".join(part for part in name.split(".") if part != _COMPILED_CHILD)
-
-
-# Recording operators
 
 
 class DispatchMode(TorchDispatchMode):  # type: ignore[no-untyped-call]

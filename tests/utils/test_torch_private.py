@@ -1,8 +1,9 @@
-"""Private APIs of PyTorch stay in one module, and runs keep their results if this version no longer has them."""
+"""Private APIs of PyTorch stay in one module, and the installed version has all of them."""
 
-import pkgutil
+import inspect
 import re
 from datetime import timedelta
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,6 @@ from torch.optim import lr_scheduler
 
 import gossipsim as gs
 from gossipsim.utils import torch_private
-from tests.helpers import config, spec
 from tests.warm import elsewhere
 
 PRIVATE = re.compile(
@@ -29,27 +29,65 @@ def test_private_apis_are_used_in_one_module():
     assert [f"{file.name}: {match[0]}" for file in files for match in PRIVATE.finditer(file.read_text())] == []
 
 
-def test_installed_torch_can_be_inspected():
-    assert torch_private.CAN_INSPECT
-    assert not torch_private.may_have_global_hooks()
-
-
-# Without the following private names, the fallbacks change the behavior, and give no message.
-
-
-@pytest.mark.parametrize(
-    "path",
-    [
-        "torch.nn.modules.batchnorm:_BatchNorm",
-        "torch.utils.data._utils.worker:_worker_loop",
-        "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers",
-        "torch.library:_scoped_library",
-        "torch:ops.aten.scaled_dot_product_attention.default._dispatch_cache.clear",
-        "torch:ops.aten.scaled_dot_product_attention.default.decompose",
+PRIVATE_NAMES = {
+    "torch": ["_lazy_clone", "_foreach_copy_", "Tensor._version", "_ops.OpOverload"],
+    "torch._C": ["DisableTorchFunctionSubclass", "_data_address", "_storage_address", "_VariableFunctions", "_nn"],
+    "torch.cpu": ["_is_avx512_bf16_supported"],
+    "torch.cuda": ["_is_in_bad_fork"],
+    "torch.library": ["_scoped_library"],
+    "torch.nn": [
+        "Module._apply",
+        "modules.batchnorm._BatchNorm",
+        "parallel.DistributedDataParallel._active_ddp_module",
     ],
-)
-def test_torch_has_the_private_function(path):
-    assert callable(pkgutil.resolve_name(path))
+    "torch.ops.aten.scaled_dot_product_attention.default": ["_dispatch_cache", "_op", "_schema", "decompose"],
+    "torch.utils._python_dispatch": ["TorchDispatchMode._should_skip_dynamo"],
+    "torch.utils.data._utils.signal_handling": ["_set_worker_signal_handlers"],
+    "torch.utils.data._utils.worker": ["_worker_loop"],
+}
+NAMES_OF_THE_COMPILER = [
+    "convert_frame.FRAME_COUNTER",
+    "mutation_guard.GenerationTracker.generation_values",
+    "symbolic_convert.tls",
+]
+
+
+def list_missing(owner, names):
+    missing = []
+    for name in names:
+        try:
+            attrgetter(name)(owner)
+        except AttributeError:
+            missing.append(name)
+    return missing
+
+
+@pytest.mark.parametrize("path", PRIVATE_NAMES)
+def test_torch_has_the_private_names(path):
+    owner = attrgetter(path.removeprefix("torch."))(torch) if "." in path else torch
+    assert list_missing(owner, PRIVATE_NAMES[path]) == []
+
+
+def test_compiler_has_the_private_names():
+    torch_private.import_compiler()
+    assert list_missing(torch._dynamo, NAMES_OF_THE_COMPILER) == []
+
+
+def test_modules_and_optimizers_have_the_private_attributes():
+    hooks = ["_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks"]
+    assert list_missing(nn.Identity(), [*hooks, "_parameters", "_buffers", "_non_persistent_buffers_set"]) == []
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    assert list_missing(optimizer, ["_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"]) == []
+
+
+def test_grad_scaler_reads_the_attribute_for_loss_scaling():
+    assert torch_private.HANDLES_LOSS_SCALING in inspect.unwrap(torch.amp.GradScaler.step).__code__.co_consts
+
+
+def test_global_hooks_are_found():
+    assert not torch_private.has_global_hooks()
+    with nn.modules.module.register_module_forward_hook(print):
+        assert torch_private.has_global_hooks()
 
 
 def test_compiled_module_names_its_original():
@@ -80,27 +118,3 @@ def test_process_group_has_its_timeout(monkeypatch):
 
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     elsewhere(check_timeout)
-
-
-def adapted():
-    base = nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.BatchNorm1d(8), nn.Linear(8, 10))
-    return gs.models.LoRA(base, rank=2)
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
-@pytest.mark.parametrize("model", [spec("gossipsim.models.MLP", hidden=[8]), adapted], ids=["MLP", "LoRA"])
-def test_fallbacks_give_the_results_of_the_loop(model, tmp_path, monkeypatch):
-    task = spec("gossipsim.tasks.DigitsSupervisedTask", train_size=96)
-    document = config(task, model, spec("torch.optim.SGD", lr=0.1), trainer={"steps": 4, "merge": True}, nodes=4)
-    (expected,) = gs.run(
-        document, workflow=tmp_path, processes=1, overrides={"trainer.params.engine": "loop"}, new=True
-    ).runs
-    monkeypatch.setattr(torch_private, "CAN_INSPECT", False)
-    monkeypatch.delattr(torch, "_lazy_clone")
-    monkeypatch.delattr(torch._C, "_data_address")
-    (run,) = gs.run(
-        document, workflow=tmp_path, processes=1, overrides={"trainer.params.engine": "auto"}, new=True
-    ).runs
-    assert run.timing[0]["engine"].startswith("loop")
-    assert gs.testing.fingerprint(run) == gs.testing.fingerprint(expected)

@@ -26,7 +26,7 @@ from gossipsim.spec.introspection.reached_values import ReachedValues
 from gossipsim.spec.introspection.structure import ModelWatch, describe_structure
 from gossipsim.utils.debugger import is_debugged
 from gossipsim.utils.streams import draw_seed, global_stream, seeded
-from gossipsim.utils.torch_private import copy_all, has_gradient_hooks, may_have_global_hooks
+from gossipsim.utils.torch_private import copy_all, has_global_hooks, has_gradient_hooks
 from gossipsim.utils.trials import TRIAL_ERRORS, trial_mode
 
 MAX_PASS_BYTES = 1 << 25
@@ -191,7 +191,7 @@ class ModelTraces:
         return self.obstacle is None
 
     def _find_common_change(self) -> str | None:
-        if may_have_global_hooks():
+        if has_global_hooks():
             return "there are global hooks"
         if is_debugged() or torch.is_anomaly_enabled():
             return "the run is being debugged"

@@ -52,7 +52,7 @@ from gossipsim.trainers.algorithm.feasibility import (
     has_infeasible_node,
 )
 from gossipsim.utils.named_warnings import WarningText, hide_warnings
-from gossipsim.utils.torch_private import describe_lost_behavior, pytree
+from gossipsim.utils.torch_private import pytree
 
 if TYPE_CHECKING:
     from gossipsim.integrations.own_loop.records import RunRecords
@@ -170,7 +170,7 @@ class Decentralized:
                 team.leave()
                 raise
             if self.rank == 0:
-                warn_caller([*self._setup.warnings, *describe_lost_behavior()])
+                warn_caller(self._setup.warnings)
                 warn_caller(warn_about_unknown_names(self._ignored_warnings))
             self._records: RunRecords | None = None
             self._resumed_from = self.step if self._member.has_rejoined else None

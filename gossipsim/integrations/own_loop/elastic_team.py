@@ -43,7 +43,6 @@ from gossipsim.integrations.own_loop.team import (
     locate_rank,
     store_errors,
 )
-from gossipsim.utils.torch_private import get_group_store
 from gossipsim.world.group_transport import GroupTransport, connect_gloo
 from gossipsim.world.job_store import choose_startup_timeout, connect_again, watch_progress
 from gossipsim.world.timeout import ProgressWatch
@@ -266,7 +265,7 @@ def _open_store(group: Group | None, timeout: float) -> Store:
     """The store of a group. That of the default group has no prefix, so a restarted rank finds the same keys."""
     if (parent := get_group(group)) is None:
         return _connect_store(locate_rank(None)[0], timeout)
-    store: Any = get_group_store(parent)
+    store: Any = parent.get_group_store()
     while parent is get_group(None) and hasattr(store, "underlying_store"):
         store = store.underlying_store
     return store  # type: ignore[no-any-return]

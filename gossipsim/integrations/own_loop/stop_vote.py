@@ -25,7 +25,6 @@ from gossipsim.integrations.own_loop.team import (
     locate_rank,
     store_errors,
 )
-from gossipsim.utils.torch_private import get_group_store
 from gossipsim.world.job_store import choose_startup_timeout, join_attempt
 
 MAX_VOTE_SECONDS = 10.0
@@ -66,8 +65,10 @@ class StopVote:
             self._store = team.store
         else:
             patience = choose_startup_timeout(choose_timeout(None))
+            group = get_group(None)
+            assert group is not None
             with store_errors():
-                self._store, _ = join_attempt(get_group_store(get_group(None)), self._rank, self._size, patience)
+                self._store, _ = join_attempt(group.get_group_store(), self._rank, self._size, patience)
         self._open_next_vote()
 
     def request(self, reason: Reason) -> None:

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gossipsim.utils.launchers import find_launcher, read_count
-from gossipsim.utils.torch_private import get_group_store, read_group_timeout
+from gossipsim.utils.torch_private import read_group_timeout
 from gossipsim.world.gpus import select_gpu
 from gossipsim.world.group_transport import GroupTransport, connect_gloo
 from gossipsim.world.job_store import (
@@ -165,7 +165,7 @@ class FixedTeam(AsynchronousTeam):
         patience = timedelta(seconds=timeout)
         startup = choose_startup_timeout(timeout)
         with store_errors():
-            self.store, _ = join_attempt(get_group_store(parent), self.rank, self.size, startup)
+            self.store, _ = join_attempt(parent.get_group_store(), self.rank, self.size, startup)
             self.store.set(f"progress/{self.rank}", json.dumps(Progress()))
             has_nccl = device.type == "cuda" and "nccl" in dist.get_backend_config(parent)
             uses_nccl = has_nccl and not is_gloo_forced(self.store, self.rank, self.size)

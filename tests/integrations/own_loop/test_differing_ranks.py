@@ -200,14 +200,6 @@ def test_parameters_are_aligned_for_the_compiler():
     assert read_entries(gossip.state_dict())["row"].tolist() == flatten(model)
 
 
-def test_missing_private_name_of_torch_warns(monkeypatch):
-    with warnings.catch_warnings(action="error", category=gs.ExperimentWarning):
-        wrap("DPSGD")[2].close()
-    monkeypatch.delattr(nn.parallel.DistributedDataParallel, "_active_ddp_module")
-    with pytest.warns(gs.ExperimentWarning, match="has no _active_ddp_module, so DDP"):
-        wrap("DPSGD")[2].close()
-
-
 def train_until_error(name, failing_step=None, state=None):
     """The weights after seven steps, or the state after an exception in a closure."""
     model, optimizer, gossip = wrap(STRATEGIES[name])
