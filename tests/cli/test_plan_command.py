@@ -278,22 +278,24 @@ def test_strategy_sees_the_real_rates_with_their_schedule(place: Workplace) -> N
 
 
 @pytest.mark.slow
-def test_run_without_a_rehearsal_gets_marked_totals(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_without_a_rehearsal_has_no_totals(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossipsim.experiments.builder.rehearsal.MAX_TRIAL_ENTRIES", 1)
     content = config(strategy=f"{__name__}.StepsFromRate", trainer=FULL_BATCHES | {"steps": 21, "engine": "loop"})
-    assert _plan(place, content, "--no-time")["bytes_sent"] == 10 * ROUND_BYTES
+    survey = _plan(place, content, "--no-time")
+    (cell,) = survey["cells"]
+    assert (survey["bytes_sent"], cell["cost"]["rounds"]) == (None, None)
+    assert (cell["bytes_per_round"], cell["extrapolated"]) == (ROUND_BYTES, ["bytes_per_round"])
     output = place.call("plan", "c.json", "--no-time").out
-    assert "~3.2 kB" in output
+    assert "could not be measured" in output
     assert "~ extrapolated" in output
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("steps", "total"), [(7, 7 * ROUND_BYTES // 2), (None, None)])
-def test_foreign_trainer_has_a_total_if_it_has_steps(place: Workplace, steps: int | None, total: int | None) -> None:
+@pytest.mark.parametrize("steps", [7, None])
+def test_foreign_trainer_has_its_steps_but_no_totals(place: Workplace, steps: int | None) -> None:
     content = config() | {"trainer": spec(f"{__name__}.ForeignTrainer", steps=steps)}
-    content["network"]["links"] = spec("Links", compute=0.5, latency=0.25)
     survey = _plan(place, content, "--no-time")
-    assert (survey["bytes_sent"], survey["cells"][0]["sim_seconds_per_round"]) == (total, 0.75)
+    assert (survey["bytes_sent"], survey["cells"][0]["cost"]["steps"]) == (None, steps)
 
 
 @pytest.mark.sampled(1)

@@ -461,11 +461,3 @@ def test_subclass_of_the_clock_times_the_exchanges(tmp_path):
     document = config(trainer={"steps": ROUNDS}, network={"nodes": N, "links": TollLinks(drop=0.3)})
     (run,) = gs.run(document, workflow=tmp_path, on_error="raise").runs
     assert run.last["sim_time"] == 3 * ROUNDS
-
-
-def test_estimates_follow_the_claims():
-    network = {"nodes": 4, "links": spec("Links", latency=0.25, compute=0.5)}
-    objects, facts = probe(plan(config(network=network)).runs[0])
-    row_bytes = facts.optimizer.parameters * facts.optimizer.itemsize
-    assert objects.algorithm.simulate_round(facts.optimizer) == 0.75
-    assert objects.algorithm.count_bytes_sent(facts.optimizer, 3) == 3 * 8 * row_bytes

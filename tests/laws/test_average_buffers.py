@@ -12,7 +12,7 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim import testing
-from gossipsim.experiments.execution.estimates import forecast_from_claims, forecast_run
+from gossipsim.experiments.execution.estimates import forecast_run
 from gossipsim.network.spectrum import as_matrix
 from gossipsim.spec.config import plan
 from gossipsim.testing.laws import parts_of
@@ -218,9 +218,10 @@ def test_forecasts_include_the_buffers(strategy):
     content = configure(strategy, links=spec("gossipsim.network.Links", latency=0.5, uplink=1e3))
     last = gs.run(content).runs[0].last
     parts = parts_of(content)
-    for forecast in (forecast_run(parts.objects, parts.facts, 1), forecast_from_claims(parts.objects, parts.facts, 1)):
-        assert forecast.bytes_sent == 8 * forecast.bytes_per_round == last["bytes_sent"]
-        assert 8 * forecast.sim_seconds_per_round == pytest.approx(last["sim_time"])
+    forecast = forecast_run(parts.objects, parts.facts, 1)
+    assert forecast.bytes_sent == 8 * forecast.bytes_per_round == last["bytes_sent"]
+    assert 8 * forecast.sim_seconds_per_round == pytest.approx(last["sim_time"])
+    assert parts.objects.algorithm.compute_costs(parts.facts.optimizer)["bytes_per_round"] == forecast.bytes_per_round
 
 
 @pytest.mark.slow

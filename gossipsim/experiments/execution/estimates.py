@@ -31,7 +31,6 @@ from gossipsim.experiments.builder.optimum import find_optimum
 from gossipsim.experiments.builder.probe import probe
 from gossipsim.experiments.builder.rehearsal import FEW_ENTRIES, Rehearsal, RehearsalFailed, read_final_costs, rehearse
 from gossipsim.experiments.builder.trial_rounds import build_nodes, start_trial_rounds
-from gossipsim.network.clock import rows_sent
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.step_clock import OutOfSteps
@@ -45,7 +44,6 @@ from gossipsim.trainers.algorithm.rounds import RoundRunner
 from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan, select_evaluated_nodes
-from gossipsim.trainers.merging import COLLECTIVE
 from gossipsim.trainers.options import Costs, read_costs
 from gossipsim.utils.limits import count_cores
 from gossipsim.utils.trials import trial_mode
@@ -78,7 +76,6 @@ class Measurement:
     Attributes:
         state, optimizers, data: Bytes of the strategy's state, of all optimizers' states, and of the data sets.
         engine: The engine, and why it was selected.
-        rounds_per_step: In the measured rounds.
         setup: Time to build a run. None: times were not measured.
         step, record, evaluation: Time for one step of all nodes, one record of steps.jsonl, and one evaluation.
         subset_share, last_share: The share of that evaluation's samples that remains with `eval_samples`, and with
@@ -90,7 +87,6 @@ class Measurement:
     optimizers: int
     data: int
     engine: str
-    rounds_per_step: float
     setup: float | None = None
     step: float = 0.0
     record: float = 0.0
@@ -205,7 +201,7 @@ def _measure_memory(runner: RoundRunner, data_sets: list[Pair]) -> Measurement:
     """A measurement without times."""
     state, optimizers = runner.nodes.state_bytes()
     data = sum(tensor.nbytes for pair in data_sets for tensor in pair)
-    return Measurement(state, optimizers, data, runner.nodes.engine_choice, _count_rounds_per_step(runner))
+    return Measurement(state, optimizers, data, runner.nodes.engine_choice)
 
 
 def _time_step(runner: RoundRunner, algorithm: Algorithm, seconds: float, clock: Clock) -> float:
@@ -221,10 +217,6 @@ def _time_step(runner: RoundRunner, algorithm: Algorithm, seconds: float, clock:
         if time.perf_counter() > deadline:
             break
     return (clock() - started) / max(runner.nodes.step - first_step, 1)
-
-
-def _count_rounds_per_step(runner: RoundRunner) -> float:
-    return runner.mix.round / max(runner.nodes.step, 1)
 
 
 def _time_evaluations(
@@ -315,7 +307,10 @@ class Estimator:
         return Cost(steps, forecast.rounds, forecast.bytes_sent, memory, seconds)
 
     def forecast(self, objects: RunObjects, facts: Facts) -> Forecast:
-        """The rounds, bytes and simulated seconds of a probed run."""
+        """The rounds, bytes and simulated seconds of a probed run.
+
+        Without a rehearsal, only the bytes per round are known, from the strategy's claims.
+        """
         measurement = self.measure(objects.stored_run)
         if isinstance(objects.trainer, SupervisedTrainer):
             try:
@@ -324,7 +319,8 @@ class Estimator:
                 is_reported = measurement is None or str(failure) in self.failures
                 if not is_reported:
                     self.failures.append(str(failure))
-        return forecast_from_claims(objects, facts, 1.0 if measurement is None else measurement.rounds_per_step)
+        claimed = objects.algorithm.compute_costs(facts.optimizer)["bytes_per_round"]
+        return Forecast(bytes_per_round=claimed, extrapolated=["bytes_per_round"])
 
     def _estimate_seconds(self, trainer: SupervisedTrainer, measurement: Measurement, steps: int, length: int) -> float:
         unit = 1 if trainer.steps is not None else length
@@ -402,29 +398,6 @@ def forecast_run(objects: RunObjects, facts: Facts, seconds: float) -> Forecast:
     effort = seconds / _estimate_round_seconds(objects.algorithm.nodes, facts.optimizer.parameters)
     direct = partial(_run_first_rounds, algorithm=objects.algorithm, effort=effort, merges=objects.trainer.merge)
     return Forecast(*rehearse(objects, facts, "forecast", direct))
-
-
-def forecast_from_claims(objects: RunObjects, facts: Facts, rounds_per_step: float) -> Forecast:
-    """The forecast for a run that cannot be rehearsed: the claimed costs of a round, times the rounds.
-
-    Args:
-        rounds_per_step: For a strategy that does not declare its rounds.
-    """
-    algorithm = objects.algorithm
-    optimizer = facts.optimizer
-    per_round = algorithm.compute_costs(optimizer)["bytes_per_round"], algorithm.simulate_round(optimizer)
-    steps = find_steps(objects)
-    if steps is None:
-        return Forecast(None, None, *per_round).mark_extrapolated(knows_rounds=False)
-
-    rounds = rounds_of_run(algorithm.strategy, steps, algorithm.seed, algorithm.nodes)
-    knows_rounds = rounds is not None and algorithm.steps is not None
-    if rounds is None:
-        rounds = int(steps * rounds_per_step + 1e-9)  # an unfinished last round does not count
-    bytes_sent = algorithm.count_bytes_sent(optimizer, rounds)
-    if facts.config.merge:
-        bytes_sent += rows_sent(COLLECTIVE, algorithm.nodes) * optimizer.parameters * optimizer.itemsize
-    return Forecast(rounds, bytes_sent, *per_round).mark_extrapolated(knows_rounds=knows_rounds)
 
 
 def find_steps(objects: RunObjects) -> int | None:

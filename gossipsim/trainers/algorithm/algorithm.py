@@ -6,8 +6,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal
 
-import numpy as np
-
 from gossipsim.compression import Compressor
 from gossipsim.mixing import Mix
 from gossipsim.network import Byzantine, Collective, LabelFlip, Links, Network
@@ -29,7 +27,7 @@ from gossipsim.strategies import (
     Strategy,
     StreamingDiLoCo,
 )
-from gossipsim.strategies.round_lengths import predict_round_steps, rounds_of_run, steps_per_round
+from gossipsim.strategies.round_lengths import rounds_of_run
 from gossipsim.trainers.algorithm.buffer_averaging import BY_DEFAULT, averages_by_own_matrices, runs_push_sum
 from gossipsim.trainers.algorithm.optimizers import OptimizerFacts
 from gossipsim.trainers.algorithm.rounds import RoundRunner, connect
@@ -38,9 +36,6 @@ MAX_DRAWN_EDGES = 5000
 """Graphs with more edges than this are not stored in a run's summary."""
 
 _SEND_BUFFERS = (FedAvg, FedBuff, SCAFFOLD, DiLoCo, StreamingDiLoCo, Scaffnew)
-
-SIMULATED_ROUNDS = 24
-"""Rounds whose mean time is predicted: a multiple of the usual periods of graphs and numbers of fragments."""
 
 
 @dataclass(frozen=True)
@@ -193,8 +188,7 @@ class Algorithm:
     def compute_costs(self, optimizer: OptimizerFacts) -> dict[str, Any]:
         """Number of parameters, bytes per message and per round, bytes of one copy of all rows, and the SLEM of W.
 
-        If rounds differ, bytes per round and SLEM are means over all rounds; see :class:`Network`. If messages differ,
-        the list `messages_in_turn` has their sizes by round, each with the size of a server's answer.
+        If rounds differ, bytes per round and SLEM are means over all rounds; see :class:`Network`.
         """
         claims = self.find_traffic_claims(optimizer)
         sizes = self.count_message_bytes(optimizer, optimizer.shared_buffer_bytes)
@@ -205,53 +199,10 @@ class Algorithm:
         return {
             "parameters": optimizer.parameters,
             "message_bytes": round(message),
-            "messages_in_turn": sizes,
             "bytes_per_round": round(claims.messages_per_exchange(self.nodes, edges) * message + buffer_bytes),
             "row_bytes": self.nodes * optimizer.parameters * optimizer.itemsize,
             "slem": self.network.mean_slem if on_graph else None,
         }
-
-    def count_bytes_sent(self, optimizer: OptimizerFacts, rounds: int) -> int:
-        """Bytes sent by all nodes in the first `rounds` rounds, from the claims."""
-        claims = self.find_traffic_claims(optimizer)
-        messages = self.compute_costs(optimizer)["messages_in_turn"]
-        edges = self.network.messages_within(rounds) / max(rounds, 1) if claims.over == "graph" else 0
-        cycles, rest = divmod(rounds, len(messages))
-        both_ways = [sum(sizes) for sizes in messages]
-        total: int = cycles * sum(both_ways) + sum(both_ways[:rest])
-        buffer_bytes = rounds * self._count_buffer_bytes(optimizer, edges)
-        return round(total * claims.messages_per_exchange(self.nodes, edges) / 2 + buffer_bytes)
-
-    def simulate_round(self, optimizer: OptimizerFacts) -> float | None:
-        """The mean simulated seconds of the first rounds, from the claims.
-
-        Each step costs one batch, and no message overlaps with it or is lost. None without a clock, and if the
-        claims do not tell the steps or the messages of a round.
-        """
-        clock = None if self.links is None else self.links.clock(self.nodes, self.seed)
-        claims = self.find_traffic_claims(optimizer)
-        rounds = min(SIMULATED_ROUNDS, self.rounds or SIMULATED_ROUNDS)
-        steps = [predict_round_steps(self.strategy, t) or steps_per_round(self.strategy) for t in range(rounds)]
-        has_own_messages = claims.messages is not None and claims.over != "server"
-        if clock is None or None in steps or has_own_messages or not claims.full_participation:
-            return None
-        everyone = np.ones(self.nodes, dtype=bool)
-        sizes = self.count_message_bytes(optimizer, optimizer.shared_buffer_bytes)
-        buffer_bytes = optimizer.averaged_buffer_bytes if self.averages_buffers else 0
-        for round_, local_steps in enumerate(filter(None, steps)):
-            message, answer = sizes[round_ % len(sizes)]
-            for _ in range(local_steps):
-                clock.work(everyone)
-            if claims.over == "graph":
-                clock.exchange(self.network.matrix(round_), message // claims.sends + buffer_bytes)
-                for _ in range(claims.sends - 1):
-                    clock.exchange(self.network.matrix(round_), message // claims.sends)
-            elif message != answer or (claims.over == "server" and claims.collective is None):
-                clock.to_server(everyone, message + buffer_bytes)
-                clock.from_server(everyone, answer + buffer_bytes)
-            elif claims.over != "none":
-                clock.meet(everyone, message + buffer_bytes, claims.collective)
-        return clock.now / rounds
 
     def describe_network(self) -> dict[str, Any]:
         """Properties of W, and the edges of the graph in the first round unless there are too many."""

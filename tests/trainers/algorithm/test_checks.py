@@ -193,19 +193,18 @@ def test_gradient_tracking_supports_a_closure_only_alone(settings, optimizer, ex
 
 
 @pytest.mark.parametrize(
-    ("strategy", "params", "per_round", "total"),
+    ("strategy", "params", "per_round"),
     [
-        (GOSSIP, {}, 4 * 24, 5 * 4 * 24),
-        ("FedAvg", {}, 6 * 32, 5 * 6 * 32),  # with the buffers
-        ("StreamingDiLoCo", {"fragments": 2, "local_steps": 2}, 6 * 16, 6 * (3 * 24 + 2 * 8)),
+        (GOSSIP, {}, 4 * 24),
+        ("FedAvg", {}, 6 * 32),  # with the buffers
+        ("StreamingDiLoCo", {"fragments": 2, "local_steps": 2}, 6 * 16),
     ],
 )
-def test_bytes_of_five_rounds(strategy, params, per_round, total):
+def test_bytes_per_round(strategy, params, per_round):
     algorithm = make_algorithm(strategy, params, **PATH)
     optimizer = replace(inspect(), statistics={"mean": 8})
     costs = algorithm.compute_costs(optimizer)
     assert (costs["bytes_per_round"], costs["row_bytes"]) == (per_round, 72)
-    assert algorithm.count_bytes_sent(optimizer, 5) == total
 
 
 def test_algorithm_describes_its_graph():
