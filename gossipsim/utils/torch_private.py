@@ -335,6 +335,10 @@ class DispatchMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return False
 
 
+COPY_OPERATORS = (torch.ops.aten.clone.default, torch.ops.aten._to_copy.default)
+"""The operators behind `tensor.clone()` and `tensor.to(...)`."""
+
+
 def is_operator(function: object) -> bool:
     """Whether a function is one that a :class:`DispatchMode` sees."""
     return isinstance(function, torch._ops.OpOverload)

@@ -30,7 +30,7 @@ def test_private_apis_are_used_in_one_module():
 
 
 PRIVATE_NAMES = {
-    "torch": ["_lazy_clone", "_foreach_copy_", "Tensor._version", "_ops.OpOverload"],
+    "torch": ["_lazy_clone", "_foreach_copy_", "Tensor._version", "_ops.OpOverload", "ops.aten._to_copy"],
     "torch._C": ["DisableTorchFunctionSubclass", "_data_address", "_storage_address", "_VariableFunctions", "_nn"],
     "torch.cpu": ["_is_avx512_bf16_supported"],
     "torch.cuda": ["_is_in_bad_fork"],

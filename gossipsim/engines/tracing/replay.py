@@ -13,6 +13,7 @@ from torch import Tensor
 
 from gossipsim.engines.tracing.recording import Trace, draws_numbers, find_storages, list_tensors
 from gossipsim.utils.torch_private import (
+    COPY_OPERATORS,
     copy_all,
     get_operator_kernel,
     is_operator,
@@ -22,8 +23,6 @@ from gossipsim.utils.torch_private import (
 )
 
 Call = Callable[[], object]
-
-_COPIES = (torch.ops.aten.clone.default, torch.ops.aten._to_copy.default)
 
 
 class _Step(NamedTuple):
@@ -90,7 +89,7 @@ class BoundTrace:
         call: Call
         if not created:
             call = partial(get_operator_kernel(function), *args, **keywords)
-        elif function in _COPIES:
+        elif function in COPY_OPERATORS:
             call = partial(result.copy_, args[0])
         elif written or draws:  # a trial would repeat its effects
             call = _bind_with_copy(get_operator_kernel(function), args, keywords, result)
