@@ -859,7 +859,7 @@ SEE_MESSAGE = re.compile(
 
 def warning_names() -> str:
     """A section per warning."""
-    from gossipsim.utils.named_warnings import WARNINGS
+    from gossipsim.utils.warning_names import WARNINGS
 
     sections = [
         "# Warnings",

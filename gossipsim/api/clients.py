@@ -150,6 +150,25 @@ def _is_leaf_file(path: Path) -> bool:
     return head.startswith(b"{") and head[1:].lstrip().startswith(_LEAF_KEYS)
 
 
+class NodeWeights(nn.Module):
+    """A value for `trainer.params.initial` with a state dict per node. It needs `init` to be "independent".
+
+    The tensors are buffers, so all ranks get those of rank 0, as for any other module.
+    """
+
+    def __init__(self, state_dicts: Sequence[Mapping[str, Any]]) -> None:
+        super().__init__()
+        self.names = [[name for name in weights if isinstance(weights[name], Tensor)] for weights in state_dicts]
+        for node, names in enumerate(self.names):
+            for position, name in enumerate(names):
+                self.register_buffer(f"{node}/{position}", state_dicts[node][name].detach().clone())
+
+    def state_dict(self, *args: Any, **kwargs: Any) -> Any:
+        """The weights of the node whose model is being built."""
+        node = get_seeded_node() or 0
+        return {name: self.get_buffer(f"{node}/{position}") for position, name in enumerate(self.names[node])}
+
+
 def collect_node_weights(initial: PerNode, nodes: Any) -> NodeWeights:
     """The initial weights of each node, from modules, state dicts or files.
 
@@ -174,25 +193,3 @@ def _read_state_dict(weights: Any) -> Mapping[str, Any]:
     if isinstance(weights, Mapping) and any(isinstance(value, Tensor) for value in weights.values()):
         return weights
     raise ValueError(f"expected a module, a state dict or a file for each node, got a {type(weights).__name__}")
-
-
-# Initial weights that differ between the nodes.
-
-
-class NodeWeights(nn.Module):
-    """A value for `trainer.params.initial` with a state dict per node. It needs `init` to be "independent".
-
-    The tensors are buffers, so all ranks get those of rank 0, as for any other module.
-    """
-
-    def __init__(self, state_dicts: Sequence[Mapping[str, Any]]) -> None:
-        super().__init__()
-        self.names = [[name for name in weights if isinstance(weights[name], Tensor)] for weights in state_dicts]
-        for node, names in enumerate(self.names):
-            for position, name in enumerate(names):
-                self.register_buffer(f"{node}/{position}", state_dicts[node][name].detach().clone())
-
-    def state_dict(self, *args: Any, **kwargs: Any) -> Any:
-        """The weights of the node whose model is being built."""
-        node = get_seeded_node() or 0
-        return {name: self.get_buffer(f"{node}/{position}") for position, name in enumerate(self.names[node])}

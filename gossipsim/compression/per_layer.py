@@ -16,8 +16,9 @@ from itertools import islice
 import torch
 from torch import Tensor
 
-from gossipsim.compression.compressor import Compressor, Identity, Shapes, has_fixed_payload
+from gossipsim.compression.compressor import Compressor, Identity, Shapes
 from gossipsim.compression.sparsification import RandK, TopK
+from gossipsim.compression.wire_format import has_fixed_payload
 
 
 class PerLayer(Compressor):

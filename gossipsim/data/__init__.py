@@ -13,6 +13,7 @@ Batches
     batches        their order
     augment        their augmentation
     sources        batches from data sets and DataLoaders
+    held_samples   holds them as they are
 
 Reading the user's data
     forms          the forms that it can have

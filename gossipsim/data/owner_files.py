@@ -23,6 +23,12 @@ from gossipsim.utils.files.text_table import read_text_table
 
 READ_ERRORS = (ValueError, OSError, EOFError, TypeError, AttributeError)
 
+PAIRS_REMEDY = 'save a column "sample" that lists each training sample once, from 0, and a column "client"'
+
+_CLIENT_HEADING = re.compile(r"(client|node|owner|site|user|worker)s?[ _.]?(id|name)?", re.IGNORECASE)
+_SAMPLE_HEADING = re.compile(r"samples?[ _.]?(id|idx|index)?|idx", re.IGNORECASE)
+_INDEX_HEADINGS = ("", "index", "unnamed: 0")
+
 
 class SavedPartition(NamedTuple):
     """Each sample's node, or each node's samples; and the names of the clients, if the file has any."""
@@ -142,18 +148,10 @@ def _to_integers(values: NDArray[Any], name: str) -> Ints:
     return values.astype(np.int64)
 
 
-# Reads a partition from a table with a column of samples and a column of clients, in any order of rows and columns.
-
-
-PAIRS_REMEDY = 'save a column "sample" that lists each training sample once, from 0, and a column "client"'
-
-_CLIENT_HEADING = re.compile(r"(client|node|owner|site|user|worker)s?[ _.]?(id|name)?", re.IGNORECASE)
-_SAMPLE_HEADING = re.compile(r"samples?[ _.]?(id|idx|index)?|idx", re.IGNORECASE)
-_INDEX_HEADINGS = ("", "index", "unnamed: 0")
-
-
 def read_pairs(path: str) -> tuple[Ints, tuple[str, ...]] | None:
     """The node of each sample, and the clients' names unless they count from 0. None for another layout.
+
+    The table has a column of samples and a column of clients, in any order of rows and columns.
 
     Raises:
         FileError: If a sample has no valid client, or several.

@@ -49,6 +49,15 @@ UNSIGNED_DTYPES = (torch.uint16, torch.uint32, torch.uint64)
 Randomness = Literal["global", "own"]
 """Samples are drawn from the global generators of torch, numpy and Python, or depend on a state of the data set."""
 
+PALETTE_MODES = {"P": "RGB", "PA": "RGBA"}
+"""Modes of pictures with a palette -> modes of their colors."""
+
+SILENT_SECONDS = 3.0
+"""Seconds of reading before the first line."""
+
+MAX_PAUSE_SECONDS = 60.0
+"""The pauses between lines double up to this length, so that a log stays short."""
+
 
 def find_randomness(read: Callable[[Sequence[int]], Any], length: int) -> Randomness | None:
     """Reads up to BATCH evenly spaced samples twice with the same random numbers. None if they are fixed."""
@@ -287,10 +296,6 @@ def _convert_target(value: Any) -> Any:
     return np.asarray(value, dtype=np.float32 if value.mode == "F" else np.int64)
 
 
-PALETTE_MODES = {"P": "RGB", "PA": "RGBA"}
-"""Modes of pictures with a palette -> modes of their colors."""
-
-
 def _get_channel_names(picture: Any) -> str:
     """The channels of a picture as a tensor: "L" for all modes that have one."""
     return PALETTE_MODES.get(picture.mode) or ("".join(picture.getbands()) if len(picture.getbands()) > 1 else "L")
@@ -322,18 +327,11 @@ def fetch_samples(data: Any, indices: Sequence[int]) -> Any:
         return data.__getitems__(list(indices)) if getattr(data, "__getitems__", None) else [data[i] for i in indices]
 
 
-# Shows on stderr how much of a data set has been read, if that takes long.
-
-
-SILENT_SECONDS = 3.0
-"""Seconds of reading before the first line."""
-
-MAX_PAUSE_SECONDS = 60.0
-"""The pauses between lines double up to this length, so that a log stays short."""
-
-
 def iter_with_progress(length: int, batch_size: int, subject: str) -> Iterator[range]:
-    """The indices of all samples, in batches. `subject` names what is read, such as "samples of Photos"."""
+    """The indices of all samples, in batches. `subject` names what is read, such as "samples of Photos".
+
+    If reading takes long, it shows on stderr how much of the data set has been read.
+    """
     began = monotonic()
     next_line = SILENT_SECONDS
     for start in range(0, length, batch_size):

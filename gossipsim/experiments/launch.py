@@ -36,9 +36,9 @@ from gossipsim.spec.caller import preserve_process
 from gossipsim.spec.introspection.loaded_code import describe_edited_modules
 from gossipsim.utils.freed_memory import reduce_garbage_collection
 from gossipsim.utils.launchers import find_launcher, is_under_torchrun
-from gossipsim.utils.limits import warn_about_binding
 from gossipsim.utils.named_warnings import hide_warnings
 from gossipsim.utils.spelling import PYTHON, PYTHON_WITH_FILE, spell_option, spell_setting, use_spelling
+from gossipsim.utils.thread_binding import warn_about_binding
 from gossipsim.utils.waiting import explain_wait
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from gossipsim.compression import Compressor, Shapes
-from gossipsim.compression.compressor import WireFormat, has_fixed_payload
 from gossipsim.compression.per_layer import name_compressor
+from gossipsim.compression.wire_format import WireFormat, has_fixed_payload
 from gossipsim.mixing.plan import MixingPlan
 from gossipsim.network.clock import Ids
 from gossipsim.spec.caller import ExperimentWarning

@@ -1,4 +1,4 @@
-"""Low-rank adapters for fine-tuning."""
+"""Low-rank adapters for fine-tuning: :class:`LoRA`, and functions that work on its adapters and on those of peft."""
 
 from __future__ import annotations
 
@@ -22,6 +22,9 @@ from gossipsim.utils.sharing import is_peft_model
 
 ADAPTS_TIED_LAYERS = ContextVar("adapts_tied_layers", default=False)
 """Whether the default layers include tied ones, to rebuild the model of a run of revision 0."""
+
+_PEFT_WRAPPERS = re.compile(r"^base_model\.model\.|(?<=\.)(base_layer|original_module|modules_to_save\.[^.]+)\.")
+"""What peft adds to the names of the original model."""
 
 
 @checked
@@ -188,12 +191,6 @@ def _find_modules(model: nn.Module, names: Sequence[str]) -> list[nn.Module]:
             raise ValueError(f"LoRA: {type(model).__name__} has no module {name!r}")
         modules += matches
     return modules
-
-
-# The adapters of a model, whether they are those of peft or of `LoRA`.
-
-_PEFT_WRAPPERS = re.compile(r"^base_model\.model\.|(?<=\.)(base_layer|original_module|modules_to_save\.[^.]+)\.")
-"""What peft adds to the names of the original model."""
 
 
 class Factors(NamedTuple):

@@ -190,9 +190,6 @@ def _add_adapters(
         return peft.get_peft_model(model, config, revision=revision)
 
 
-# timm
-
-
 def _is_timm_model(source: ModelFiles) -> bool:
     try:
         config = json.loads(source.config_file.read_bytes())

@@ -61,9 +61,9 @@ from gossipsim.network.weights import (
 )
 from gossipsim.spec.signature import checked
 from gossipsim.spec.topologies import PACKAGE, find_topology_family
-from gossipsim.utils.named_warnings import GENERAL
 from gossipsim.utils.spelling import spell_setting
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.warning_names import GENERAL
 
 NEEDS = frozenset(
     {"connected", "doubly_stochastic", "row_stochastic", "column_stochastic", "symmetric", "static", "tree"}

@@ -1,10 +1,11 @@
-"""Base class of optimizers over feasible sets: a set per parameter, feasible starts, and the loop over groups.
+"""Base classes of optimizers over feasible sets: a set per parameter, feasible starts, and the loop over groups.
 
-The loop is :meth:`ConstrainedOptimizer.step`. The plain step of Frank-Wolfe is `RuledOptimizer._approach_vertices`, at
-the end of this file.
+The loop is :meth:`ConstrainedOptimizer.step`. :class:`LmoOptimizer` adds the calls of a linear minimization oracle and
+the gap, and :class:`RuledOptimizer` the step-size rules. The plain step of Frank-Wolfe is
+`RuledOptimizer._approach_vertices`.
 
-For `StochasticFrankWolfe`, both have a compiled copy in `engines/fast/frank_wolfe.py`, as have the methods of `Member`.
-The copy is used only while they are unedited.
+For `StochasticFrankWolfe`, the loop, that step and the methods of `Member` have a compiled copy in
+`engines/fast/frank_wolfe.py`. The copy is used only while they are unedited.
 """
 
 from __future__ import annotations
@@ -320,96 +321,6 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
         return {**super().__getstate__(), **attributes}
 
 
-@torch.no_grad()
-def project_parameters(pairs: Iterable[tuple[Tensor, ConstraintSet]], *, stacked: bool = False) -> float:
-    """See :meth:`ConstrainedOptimizer.make_feasible`."""
-    squared_distance = 0.0
-    for p, feasible_set in pairs:
-        if not feasible_set.has_projection:
-            continue
-        try:
-            nearest = feasible_set.project_rows(p) if stacked else project_start(feasible_set, p)
-        except NotImplementedError:  # a placeholder, which Frank-Wolfe steps never call
-            continue
-        squared_distance += float((nearest.double() - p.double()).square().sum())
-        p.copy_(nearest)
-    return float(squared_distance**0.5)
-
-
-@trial_mode()
-def _repeats_answers(rule: SetRule, places: Sequence[Place]) -> bool:
-    """Whether a rule chooses the same sets twice in a row, unlike one that takes its radii from an iterator."""
-    with suppress(Exception):  # the same calls have succeeded in the constructor
-        texts = []
-        for _ in range(2):
-            with seeded(0, None, "trial of a rule"):  # it may estimate a radius from random draws
-                texts.append(repr([rule("", place.shape) for place in places]))
-        # The texts are compared without addresses, since two new oracles of the user are never equal as objects.
-        return len({re.sub(r" at 0x\w+", "", text) for text in texts}) == 1
-    return False
-
-
-def _is_rule(constraint: Sets) -> TypeGuard[SetRule]:
-    return callable(constraint) and not isinstance(constraint, type) and as_constraint_set(constraint) is None
-
-
-def choose_sets(constraint: Sets | str, places: Sequence[Place]) -> list[ConstraintSet]:
-    """The set of every parameter, with its radius resolved."""
-    if isinstance(constraint, str):  # a file can give one, and it would count as a list
-        raise ValueError(f"constraint: {explain_string(constraint)}")
-    if (common := as_constraint_set(constraint)) is not None:
-        sets: list[Any] = [common] * len(places)
-    elif _is_rule(constraint):
-        sets = [_apply_rule(constraint, place) for place in places]
-    else:
-        sets = list(constraint) if isinstance(constraint, Iterable) else [constraint] * len(places)
-    if len(sets) != len(places):
-        raise ValueError(
-            f"constraint: {len(sets)} sets for {len(places)} parameters; give one set, one per parameter, or a function"
-        )
-    return [_resolve_set(feasible_set, place, places) for feasible_set, place in zip(sets, places, strict=True)]
-
-
-def _apply_rule(rule: SetRule, place: Place) -> ConstraintSet:
-    """The set that a rule chooses. An oracle of two arguments looks like a rule until it is called."""
-    meaning = "constraint: the function is called as a rule (name, shape) -> set, and gave"
-    try:
-        chosen = rule(place.name, place.shape)
-    except (TypeError, AttributeError) as error:  # what code for arrays raises for a name
-        raise ValueError(f"{meaning} {type(error).__name__}: {error}; {ORACLE_CONVENTION}") from error
-    if as_constraint_set(chosen) is None and chosen is not None:
-        raise ValueError(f"{meaning} {chosen!r}, which is not a ConstraintSet; {ORACLE_CONVENTION}")
-    return chosen
-
-
-def _resolve_set(value: object, place: Place, all_places: Sequence[Place]) -> ConstraintSet:
-    if isinstance(value, str):
-        raise ValueError(f"constraint: {explain_string(value)}")
-    if (feasible_set := as_constraint_set(value)) is None:
-        raise ValueError(
-            f"constraint of {place.name or 'a parameter'}: {value!r} is not a ConstraintSet, an object with lmo(g) "
-            "or project(x), or a function lmo"
-        )
-    if not feasible_set.has_projection:  # projected methods do not need the oracle
-        _check_oracle(feasible_set)
-    try:
-        return restrict_to_entries(feasible_set.resolve(place), place)
-    except ValueError as error:
-        prefix = f"constraint of parameter {place.name}" if place.name else "constraint"
-        remedy = ""
-        if isinstance(error, UnknownScale):
-            remedy = f", or exempt such parameters: {suggest_rule(feasible_set, all_places)}"
-        raise ValueError(f"{prefix}: {error}{remedy}") from error
-
-
-def _check_oracle(feasible_set: ConstraintSet) -> None:
-    if problem := explain_oracle_arguments(feasible_set):
-        raise ValueError(f"constraint: {problem}")
-
-
-# Base classes of methods with a linear minimization oracle: oracle calls, the gap, and step-size rules.
-
-
 class LmoOptimizer(ConstrainedOptimizer):
     """Counts calls of linear minimization oracles and measures the Frank-Wolfe gap.
 
@@ -533,3 +444,90 @@ class RuledOptimizer(LmoOptimizer):
 
     def __getstate__(self) -> dict[str, Any]:
         return {**super().__getstate__(), "_rule": self._rule, "_rules": self._rules}
+
+
+@torch.no_grad()
+def project_parameters(pairs: Iterable[tuple[Tensor, ConstraintSet]], *, stacked: bool = False) -> float:
+    """See :meth:`ConstrainedOptimizer.make_feasible`."""
+    squared_distance = 0.0
+    for p, feasible_set in pairs:
+        if not feasible_set.has_projection:
+            continue
+        try:
+            nearest = feasible_set.project_rows(p) if stacked else project_start(feasible_set, p)
+        except NotImplementedError:  # a placeholder, which Frank-Wolfe steps never call
+            continue
+        squared_distance += float((nearest.double() - p.double()).square().sum())
+        p.copy_(nearest)
+    return float(squared_distance**0.5)
+
+
+@trial_mode()
+def _repeats_answers(rule: SetRule, places: Sequence[Place]) -> bool:
+    """Whether a rule chooses the same sets twice in a row, unlike one that takes its radii from an iterator."""
+    with suppress(Exception):  # the same calls have succeeded in the constructor
+        texts = []
+        for _ in range(2):
+            with seeded(0, None, "trial of a rule"):  # it may estimate a radius from random draws
+                texts.append(repr([rule("", place.shape) for place in places]))
+        # The texts are compared without addresses, since two new oracles of the user are never equal as objects.
+        return len({re.sub(r" at 0x\w+", "", text) for text in texts}) == 1
+    return False
+
+
+def _is_rule(constraint: Sets) -> TypeGuard[SetRule]:
+    return callable(constraint) and not isinstance(constraint, type) and as_constraint_set(constraint) is None
+
+
+def choose_sets(constraint: Sets | str, places: Sequence[Place]) -> list[ConstraintSet]:
+    """The set of every parameter, with its radius resolved."""
+    if isinstance(constraint, str):  # a file can give one, and it would count as a list
+        raise ValueError(f"constraint: {explain_string(constraint)}")
+    if (common := as_constraint_set(constraint)) is not None:
+        sets: list[Any] = [common] * len(places)
+    elif _is_rule(constraint):
+        sets = [_apply_rule(constraint, place) for place in places]
+    else:
+        sets = list(constraint) if isinstance(constraint, Iterable) else [constraint] * len(places)
+    if len(sets) != len(places):
+        raise ValueError(
+            f"constraint: {len(sets)} sets for {len(places)} parameters; give one set, one per parameter, or a function"
+        )
+    return [_resolve_set(feasible_set, place, places) for feasible_set, place in zip(sets, places, strict=True)]
+
+
+def _apply_rule(rule: SetRule, place: Place) -> ConstraintSet:
+    """The set that a rule chooses. An oracle of two arguments looks like a rule until it is called."""
+    meaning = "constraint: the function is called as a rule (name, shape) -> set, and gave"
+    try:
+        chosen = rule(place.name, place.shape)
+    except (TypeError, AttributeError) as error:  # what code for arrays raises for a name
+        raise ValueError(f"{meaning} {type(error).__name__}: {error}; {ORACLE_CONVENTION}") from error
+    if as_constraint_set(chosen) is None and chosen is not None:
+        raise ValueError(f"{meaning} {chosen!r}, which is not a ConstraintSet; {ORACLE_CONVENTION}")
+    return chosen
+
+
+def _resolve_set(value: object, place: Place, all_places: Sequence[Place]) -> ConstraintSet:
+    if isinstance(value, str):
+        raise ValueError(f"constraint: {explain_string(value)}")
+    if (feasible_set := as_constraint_set(value)) is None:
+        raise ValueError(
+            f"constraint of {place.name or 'a parameter'}: {value!r} is not a ConstraintSet, an object with lmo(g) "
+            "or project(x), or a function lmo"
+        )
+    if not feasible_set.has_projection:  # projected methods do not need the oracle
+        _check_oracle(feasible_set)
+    try:
+        return restrict_to_entries(feasible_set.resolve(place), place)
+    except ValueError as error:
+        prefix = f"constraint of parameter {place.name}" if place.name else "constraint"
+        remedy = ""
+        if isinstance(error, UnknownScale):
+            remedy = f", or exempt such parameters: {suggest_rule(feasible_set, all_places)}"
+        raise ValueError(f"{prefix}: {error}{remedy}") from error
+
+
+def _check_oracle(feasible_set: ConstraintSet) -> None:
+    if problem := explain_oracle_arguments(feasible_set):
+        raise ValueError(f"constraint: {problem}")

@@ -1,4 +1,7 @@
-"""Learning-rate schedules: polynomial decay, and cosine or step decay after a warm-up."""
+"""Learning-rate schedules: polynomial decay, and cosine or step decay after a warm-up.
+
+The warm-up is linear. Its length, and that of the later phases, is given as a fraction of the run.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from gossipsim.spec.ranges import Fraction, NonNegativeInt, Positive, Probability
 from gossipsim.spec.signature import checked
 from gossipsim.utils.spelling import spell_entry
+
+Warmup = Annotated[float, Interval(ge=0, lt=1)]
 
 
 @checked
@@ -49,11 +54,6 @@ class StepRule:
 
     def __call__(self, step: int) -> float:
         return self.function(step)
-
-
-# Learning-rate schedules with a linear warm-up, whose phases are fractions of the run.
-
-Warmup = Annotated[float, Interval(ge=0, lt=1)]
 
 
 class _Warmup(LRScheduler):

@@ -18,15 +18,9 @@ import torch
 from torch import Tensor
 
 from gossipsim.optim import constraints
-from gossipsim.optim.constraints.base import (
-    Entries,
-    as_matrix,
-    entries_like,
-    freeze_entries,
-    replace_zeros,
-    stable_norm,
-)
+from gossipsim.optim.constraints.base import as_matrix, replace_zeros, stable_norm
 from gossipsim.optim.constraints.custom import takes_arguments, to_tensor_like
+from gossipsim.optim.constraints.entries import Entries, entries_like, freeze_entries
 from gossipsim.optim.constraints.groups import Groups
 from gossipsim.spec.ranges import NonNegative
 from gossipsim.spec.signature import checked

@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 from gossipsim.results.cells import Run, format_tuned_value
 from gossipsim.results.coordinates import COMPONENTS, Coordinates
 from gossipsim.spec.config.names import shorten_paths
-from gossipsim.utils.named_warnings import GENERAL, WarningText, get_warning_name, read_summary_warnings
+from gossipsim.utils.named_warnings import WarningText, get_warning_name, read_summary_warnings
+from gossipsim.utils.warning_names import GENERAL
 
 Settings = Mapping[str, str]
 """The labels of a run's parts, and of its swept and tuned values, by path."""

@@ -14,7 +14,8 @@ from gossipsim.spec.locate import NEEDS_UNIX, UNIX_MODULES
 from gossipsim.spec.trust import allow_only, get_allowed_prefixes
 from gossipsim.utils.debugger import support_debugger
 from gossipsim.utils.import_path import import_scope
-from gossipsim.utils.named_warnings import GENERAL, issue_warning
+from gossipsim.utils.named_warnings import issue_warning
+from gossipsim.utils.warning_names import GENERAL
 
 WORKER_VARIABLE = "_GOSSIPSIM_STARTS_WORKER"
 """An environment variable that is set for the workers of a DataLoader."""

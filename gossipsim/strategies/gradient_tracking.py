@@ -37,12 +37,11 @@ from gossipsim.spec.signature import checked
 from gossipsim.strategies.exchanges import mix_repeatedly, scale_claims
 from gossipsim.strategies.strategy import Claims
 
-# A template for a strategy with state. Y and G_old are rows of `nodes`, so checkpoints store them, and a run resumes
-# with any number of processes. The optimizer gets Y in place of a gradient, so the method works with any optimizer.
-
 Variant = Literal["diging", "semi", "atc"]
 
 
+# A template for a strategy with state. Y and G_old are rows of `nodes`, so checkpoints store them, and a run resumes
+# with any number of processes. The optimizer gets Y in place of a gradient, so the method works with any optimizer.
 @checked
 class GradientTracking:
     """Tracks the mean gradient and hands it to the optimizer.

@@ -20,10 +20,9 @@ from gossipsim.strategies.exchanges import mix_repeatedly, scale_claims
 from gossipsim.strategies.local_steps import Steps, choose_local_steps, steps_of, train_locally
 from gossipsim.strategies.strategy import Claims
 
+
 # The default strategy, and a template for the others: formulas, claims that the tests measure, and a round.
 # A matrix has one row per node that this process hosts. `nodes` computes, and only `mix` communicates.
-
-
 @checked
 class LocalThenGossip:
     """`apply(G(X))` `local_steps` times, then `X = W X`.

@@ -3,6 +3,8 @@
 A strategy needs no base class, only `init`, `round` and, optionally, `claims`.
 :mod:`gossipsim.trainers.algorithm.rounds` calls them. The strategy computes through :class:`~gossipsim.nodes.Nodes` and
 communicates through :class:`~gossipsim.mixing.Mix`, so it does not depend on the number of processes.
+
+Only the claims of methods with an outer step, such as DiLoCo, need :class:`Outer` and :class:`Fragments`.
 """
 
 from __future__ import annotations
@@ -225,38 +227,6 @@ class Claims:
         return [shapes[fragment.start : fragment.stop] for fragment in self.fragments.of(shapes)]
 
 
-def claims_of(strategy: Any) -> Claims:
-    """The claims of a strategy. A custom strategy may declare them as a dict, or omit them.
-
-    Raises:
-        ValueError: for an unknown claim.
-    """
-    claims = getattr(strategy, "claims", None)
-    if isinstance(claims, Claims):
-        return claims
-    if claims is None:
-        return Claims()
-    if not isinstance(claims, Mapping):
-        raise ValueError(f"claims of {type(strategy).__name__} must be a Claims or a dict, not {claims!r}")
-
-    fields = dict(claims)
-    unknown = sorted(fields.keys() - Claims.__dataclass_fields__.keys())
-    if unknown:
-        raise ValueError(
-            f"claims of {type(strategy).__name__}: unknown {', '.join(unknown)}; "
-            f"known are {', '.join(Claims.__dataclass_fields__)}"
-        )
-    if "needs" in fields:
-        needs = fields["needs"]
-        if isinstance(needs, str):  # one requirement, not a set of letters
-            needs = [needs]
-        fields["needs"] = frozenset(needs or [])
-    return Claims(**fields)
-
-
-# The parts of claims that only methods with an outer step need.
-
-
 class Outer(Protocol):
     """An optimizer that steps once per round, after the local steps.
 
@@ -315,3 +285,32 @@ class Fragments:
     def blend(self, own: torch.Tensor, outer: torch.Tensor) -> torch.Tensor:
         """alpha own + (1 - alpha) outer; exactly `outer` for alpha = 0."""
         return outer + self.alpha * (own - outer)
+
+
+def claims_of(strategy: Any) -> Claims:
+    """The claims of a strategy. A custom strategy may declare them as a dict, or omit them.
+
+    Raises:
+        ValueError: for an unknown claim.
+    """
+    claims = getattr(strategy, "claims", None)
+    if isinstance(claims, Claims):
+        return claims
+    if claims is None:
+        return Claims()
+    if not isinstance(claims, Mapping):
+        raise ValueError(f"claims of {type(strategy).__name__} must be a Claims or a dict, not {claims!r}")
+
+    fields = dict(claims)
+    unknown = sorted(fields.keys() - Claims.__dataclass_fields__.keys())
+    if unknown:
+        raise ValueError(
+            f"claims of {type(strategy).__name__}: unknown {', '.join(unknown)}; "
+            f"known are {', '.join(Claims.__dataclass_fields__)}"
+        )
+    if "needs" in fields:
+        needs = fields["needs"]
+        if isinstance(needs, str):  # one requirement, not a set of letters
+            needs = [needs]
+        fields["needs"] = frozenset(needs or [])
+    return Claims(**fields)

@@ -20,13 +20,15 @@ State
 Messages
     spelling        options as each entrance spells them
     text            paths, values and close names in errors
-    named_warnings  the names of all warnings; shows, hides and stores them
+    named_warnings  shows, hides and stores warnings
+    warning_names   the names of all warnings, with their explanations
     write_errors    errors of writing files
     waiting         what takes long
     text_table      tables for the terminal
 
 The process
     limits          its cores and memory
+    thread_binding  OpenMP's binding of its threads to cores
     cache_folder    its user's cache
     freed_memory    the allocator and the garbage collector
     launchers       whether it is one of several

@@ -59,9 +59,6 @@ def request_huge_pages(address: int, nbytes: int) -> None:
         ctypes.CDLL(None).madvise(start, ctypes.c_size_t(nbytes - skipped), mmap.MADV_HUGEPAGE)
 
 
-# Control of the garbage collector.
-
-
 @contextmanager
 def reduce_garbage_collection() -> Iterator[None]:
     """Makes garbage collections rare while torch or matplotlib is imported: each full one visits all their objects."""

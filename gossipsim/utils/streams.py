@@ -67,9 +67,6 @@ def stream_key(seed: int, node: int | None, purpose: str) -> tuple[int, int]:
     return int(first), int(second)
 
 
-# Streams with a state.
-
-
 def generator(seed: int, node: int | None, purpose: str, device: torch.device | str = "cpu") -> torch.Generator:
     """A fresh generator for one (seed, node, purpose), on the CPU or (Philox, 64-bit seed) on a GPU.
 
@@ -103,9 +100,6 @@ def _words_to_state(words: NDArray[np.unsignedinteger[Any]]) -> torch.Tensor:
     state = torch.Generator().manual_seed(0).get_state()
     state.numpy()[_STATE_OFFSET : _STATE_OFFSET + 8 * _MT_WORDS].view(np.int64)[:] = words
     return state
-
-
-# Numbers without a state.
 
 
 def draws(seed: int, purpose: str, index: int) -> np.random.Generator:
@@ -157,9 +151,6 @@ def _splitmix64(z: Integers) -> Integers:
     z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return z ^ (z >> np.uint64(31))
-
-
-# Contexts that redirect the global generators.
 
 
 class global_stream:  # noqa: N801  used as a function, and entered for every gradient: a generator would be slower

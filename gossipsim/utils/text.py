@@ -1,4 +1,4 @@
-"""Text for error messages: paths inside a document, values as JSON, close names, and how to install a package."""
+"""Text for error messages: paths inside a document, values as JSON, close names, and commands to type."""
 
 from __future__ import annotations
 
@@ -192,9 +192,6 @@ def suggest_method(name: str, candidates: Iterable[str]) -> str:
 def _sort_letters(name: str) -> list[str]:
     """The letters and digits in lower case, with one for each run of equal ones."""
     return sorted(letter for letter, _ in itertools.groupby(filter(str.isalnum, name.lower())))
-
-
-# Tells users how to install an optional package.
 
 
 def format_command(*arguments: object) -> str:

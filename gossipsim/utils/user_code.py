@@ -1,6 +1,9 @@
-"""What counts as the user's code: everything but installed packages, the standard library and gossipsim.
+"""What counts as the user's code, and its part of a traceback.
 
-Keys depend on :func:`is_user_file`, so no change may alter its answers.
+The user's code is everything but installed packages, the standard library and gossipsim. Keys depend on
+:func:`is_user_file`, so no change may alter its answers.
+
+Checks, trial steps and failed runs show the user's frames of a traceback below the line with the exception.
 """
 
 from __future__ import annotations
@@ -62,9 +65,6 @@ def _is_user_scope(scope: Mapping[str, Any]) -> bool:
     if file is None and scope.get("__spec__") is not None:  # a package without __init__.py
         file = next(iter(scope.get("__path__", ())), None)
     return scope.get("__name__") == "__main__" or is_user_file(file)
-
-
-# The user's own part of a traceback. Checks, trial steps and failed runs show it below the line with the exception.
 
 
 def find_user_exception(error: BaseException | None) -> BaseException | None:

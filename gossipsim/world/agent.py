@@ -19,7 +19,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import DynamicRende
 from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 
 from gossipsim.utils.addresses import Route, choose_gloo_interface, describe_own_addresses, find_route
-from gossipsim.utils.limits import undo_binding
+from gossipsim.utils.thread_binding import undo_binding
 from gossipsim.world.job_store import choose_startup_timeout
 from gossipsim.world.transport import read_timeout
 

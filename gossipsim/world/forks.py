@@ -21,7 +21,7 @@ from pathlib import Path
 import torch
 from threadpoolctl import threadpool_limits
 
-from gossipsim.utils.limits import undo_binding
+from gossipsim.utils.thread_binding import undo_binding
 
 _OMP_PAUSE_SOFT = 1
 _PF_FORKNOEXEC = 0x40  # Linux's flag for a process that was forked, and has not executed a new program

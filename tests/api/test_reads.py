@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import Dataset, TensorDataset, default_collate
 
 from gossipsim.data import in_memory
-from gossipsim.data.sources import read_fixed_samples
+from gossipsim.data.held_samples import read_fixed_samples
 from gossipsim.trainers.batch_metrics import BatchMetrics
 from gossipsim.trainers.metrics import SetMetrics
 from tests.api.small import X, Y, cross_entropy, net, train

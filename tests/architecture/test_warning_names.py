@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipsim.utils.named_warnings import GENERAL, WARNINGS
+from gossipsim.utils.warning_names import GENERAL, WARNINGS
 
 PACKAGE = Path(__file__).parents[2] / "gossipsim"
 NAMED_BY_CALLER = {

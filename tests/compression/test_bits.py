@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from gossipsim.compression.quantization import count_packed_bytes, pack_bits, unpack_bits
+from gossipsim.compression.bit_packing import count_packed_bytes, pack_bits, unpack_bits
 
 
 @pytest.mark.sampled(11)

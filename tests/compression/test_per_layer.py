@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 import gossipsim as gs
 from gossipsim import testing
 from gossipsim.compression import QSGD, LowRank, PerLayer, RandK, Sign, TopK, compress
-from gossipsim.compression.compressor import WireFormat
+from gossipsim.compression.wire_format import WireFormat
 from gossipsim.mixing.messages import Encoder
 from tests.compression.subjects import SUBJECTS
 from tests.helpers import spec

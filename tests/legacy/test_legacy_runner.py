@@ -12,7 +12,7 @@ import typer
 from typer.testing import CliRunner
 
 import gossipsim.results.report
-from gossipsim.legacy_runner import (
+from gossipsim.cli.legacy_flags import (
     CONSTRAINTS,
     Flags,
     Heterogeneity,
@@ -22,8 +22,8 @@ from gossipsim.legacy_runner import (
     build_check_configs,
     build_matrix_configs,
     build_single_config,
-    legacy_command,
 )
+from gossipsim.legacy_runner import legacy_command
 from gossipsim.network import NAMES
 from gossipsim.results import load
 from gossipsim.spec.config import plan

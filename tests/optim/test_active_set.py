@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from gossipsim.optim.frank_wolfe import ActiveSet, Turn, choose_turn
+from gossipsim.optim.active_sets import ActiveSet, Turn, choose_turn
 
 ATOMS = torch.tensor([[1.0, 0.0], [0.0, 1.0], [-1.0, 0.0]], dtype=torch.float64)
 WEIGHTS = torch.tensor([0.5, 0.3, 0.2], dtype=torch.float64)

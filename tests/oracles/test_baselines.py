@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import gossipsim as gs
-from gossipsim.compression.compressor import WireFormat
+from gossipsim.compression.wire_format import WireFormat
 from gossipsim.optim import constraints, regularizers
 from gossipsim.strategies import NIDS, OPAPC, PGEXTRA, DstoFW, FedFW
 from gossipsim.strategies.atoms import AtomCompressor

@@ -9,7 +9,7 @@ import psutil
 import pytest
 import threadpoolctl
 
-from gossipsim.utils import limits
+from gossipsim.utils import thread_binding
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "sched_getaffinity"), reason="only Linux has masks")
 
@@ -27,7 +27,7 @@ def describe(monkeypatch):
         monkeypatch.setattr(os, "sched_getaffinity", lambda _: mask)
         monkeypatch.setattr(os, "sched_setaffinity", lambda _, cores: mask.update(cores))
         monkeypatch.setattr(threadpoolctl, "ThreadpoolController", lambda: SimpleNamespace(select=lambda **_: pools))
-        monkeypatch.setattr(limits, "_list_places", list)
+        monkeypatch.setattr(thread_binding, "_list_places", list)
         return mask
 
     return describe
@@ -50,15 +50,15 @@ def describe(monkeypatch):
 )
 def test_only_the_first_place_is_widened(describe, variables, mask, copies, expected):
     mask = describe(variables, mask, *copies)
-    limits.undo_binding()
+    thread_binding.undo_binding()
     assert mask == expected
 
 
 def test_bound_threads_get_the_cores_of_one_process(describe):
     describe("OMP_PROC_BIND=true", {2}, PLACES)
-    assert [limits.limit_to_bound_threads(4, threads) for threads in (1, 2, 8)] == [4, 2, 4]
+    assert [thread_binding.limit_to_bound_threads(4, threads) for threads in (1, 2, 8)] == [4, 2, 4]
     describe("", {2, 3, 4, 5})
-    assert limits.limit_to_bound_threads(4, 2) == 4
+    assert thread_binding.limit_to_bound_threads(4, 2) == 4
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_only_ranks_that_share_a_place_are_warned(describe, monkeypatch, variabl
     ranks = [SimpleNamespace(cpu_affinity=mask.copy) for mask in masks]
     monkeypatch.setattr(psutil, "Process", lambda _: SimpleNamespace(children=lambda: ranks))
     monkeypatch.setattr(os, "cpu_count", lambda: 8)
-    assert len(limits.warn_about_binding()) == warnings
+    assert len(thread_binding.warn_about_binding()) == warnings
 
 
 FORK = """

@@ -22,7 +22,8 @@ from gossipsim.spec.objects.groups import reset_objects
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.trainers.options import get_threads
-from gossipsim.utils.named_warnings import GENERAL, WarningText
+from gossipsim.utils.named_warnings import WarningText
+from gossipsim.utils.warning_names import GENERAL
 from gossipsim.world import Transport
 from gossipsim.world.collectives import blocks
 from gossipsim.world.failure import Failure

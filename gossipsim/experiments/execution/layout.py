@@ -29,8 +29,9 @@ from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.record_schedule import LONG_RUN_SECONDS
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.launchers import is_under_torchrun
-from gossipsim.utils.limits import count_cores, limit_to_bound_threads, read_limits
+from gossipsim.utils.limits import count_cores, read_limits
 from gossipsim.utils.spelling import get_spelling, spell_entry, spell_option
+from gossipsim.utils.thread_binding import limit_to_bound_threads
 from gossipsim.world.failure import Failure
 from gossipsim.world.gpus import can_fork, count_local_ranks, system_allows_forks
 from gossipsim.world.isolation import ForkFailed, call_in_fork

@@ -25,19 +25,15 @@ from gossipsim.experiments.execution.executor import (
     mark_interrupted,
     simulate_run,
 )
-from gossipsim.experiments.execution.forked_errors import (
-    pack_exception,
-    send_warnings,
-    show_warning,
-    unpack_exception,
-)
+from gossipsim.experiments.execution.forked_errors import pack_exception, send_warnings, show_warning, unpack_exception
 from gossipsim.experiments.execution.post_mortem import PostMortem
 from gossipsim.experiments.execution.run_entry import RunEntry
 from gossipsim.mixing.kernel import compile_kernels
 from gossipsim.spec.config import Issue, RunSpec
 from gossipsim.spec.given import is_instance
 from gossipsim.utils.containers import group_by
-from gossipsim.utils.limits import count_cores, limit_to_bound_threads
+from gossipsim.utils.limits import count_cores
+from gossipsim.utils.thread_binding import limit_to_bound_threads
 from gossipsim.world.failure import Failure
 from gossipsim.world.gpus import can_fork, is_gpu, list_gpus, require_gpus, resolve_device
 from gossipsim.world.launcher import Emit, Ranks, wait_for_ranks

@@ -29,8 +29,8 @@ from gossipsim.integrations.own_loop.team import (
 from gossipsim.spec.caller import warn_caller
 from gossipsim.spec.config import ConfigError
 from gossipsim.spec.given import is_instance
-from gossipsim.utils.limits import warn_about_binding
 from gossipsim.utils.named_warnings import WarningText
+from gossipsim.utils.thread_binding import warn_about_binding
 from gossipsim.world.transport import DEFAULT_TIMEOUT
 
 _DDP_REMEDY = (

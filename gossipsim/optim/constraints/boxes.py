@@ -12,15 +12,13 @@ from torch import Tensor
 
 from gossipsim.optim.constraints.base import (
     ConstraintSet,
-    Entries,
     as_vectors,
-    entries_like,
-    freeze_entries,
     max_excess,
     propagate_nan,
     replace_zeros,
     stable_norm,
 )
+from gossipsim.optim.constraints.entries import Entries, entries_like, freeze_entries
 from gossipsim.optim.constraints.projection import find_root, project_with
 
 

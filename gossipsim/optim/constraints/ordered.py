@@ -21,14 +21,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import (
-    NormBall,
-    VectorSet,
-    entries_like,
-    freeze_entries,
-    max_excess,
-    propagate_nan,
-)
+from gossipsim.optim.constraints.base import NormBall, VectorSet, max_excess, propagate_nan
+from gossipsim.optim.constraints.entries import entries_like, freeze_entries
 from gossipsim.optim.constraints.norms import L1
 from gossipsim.optim.constraints.projection import ProjectedInFloat64, project_with
 from gossipsim.optim.constraints.simplices import check_count, resolve_count

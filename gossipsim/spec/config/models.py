@@ -33,9 +33,10 @@ from gossipsim.spec.formulas import is_formula, is_single_formula
 from gossipsim.spec.kinds import KINDS
 from gossipsim.spec.ranges import MAX_NODES
 from gossipsim.spec.signature import read_hints, suggest_key
-from gossipsim.utils.named_warnings import WARNINGS, WarningText
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import advise_on_rounds, name_json_type
 from gossipsim.utils.text import MAX_NAME_LENGTH, Mismatch, Path, describe_value, did_you_mean, is_text
+from gossipsim.utils.warning_names import WARNINGS
 
 DEFAULT_TRAINER = "gossipsim.trainers.SupervisedTrainer"
 DEFAULT_STRATEGY = "gossipsim.strategies.LocalThenGossip"

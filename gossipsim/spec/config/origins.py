@@ -11,10 +11,11 @@ from dataclasses import dataclass, field, replace
 
 from gossipsim.spec.build import BuildError
 from gossipsim.spec.config.json_source import JsonSource, parse_json
-from gossipsim.utils.named_warnings import GENERAL, WarningText, get_warning_name
+from gossipsim.utils.named_warnings import WarningText, get_warning_name
 from gossipsim.utils.spelling import get_spelling
 from gossipsim.utils.text import Mismatch, Path, format_dotted_path, format_error_line, make_printable
 from gossipsim.utils.user_code import TracedMessage, format_user_frames, join_frames
+from gossipsim.utils.warning_names import GENERAL
 
 DICT_SOURCE = "<config>"
 """The source of a configuration that was given as a dict."""

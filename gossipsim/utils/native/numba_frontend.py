@@ -1,4 +1,8 @@
-"""Translates Python functions to LLVM IR with numba. Imported only to compile, since importing numba takes 0.5 s."""
+"""Translates Python functions to LLVM IR with numba. Imported only to compile, since importing numba takes 0.5 s.
+
+Most of this file defines the intrinsics: the vector operations that kernels can call. Each takes the types of its
+arguments, and returns its signature with a generator of its IR.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,8 @@ from numba.extending import intrinsic, lower_builtin, models, register_model, ty
 
 from gossipsim.utils.native import intrinsics
 from gossipsim.utils.native.llvm_backend import Machine
+
+_INTRINSICS: dict[Any, Any] = {}
 
 
 def function_to_ir(
@@ -95,11 +101,6 @@ def _define_operator(operation: Any, instruction: str) -> None:
 for _name in ("add", "sub", "mul"):
     _define_operator(getattr(operator, _name), f"f{_name}")
     _define_operator(getattr(operator, f"i{_name}"), f"f{_name}")
-
-
-# The intrinsics. Each takes the types of its arguments, and returns its signature with a generator of its IR.
-
-_INTRINSICS: dict[Any, Any] = {}
 
 
 def _register_intrinsic(definition: Callable[..., Any]) -> None:

@@ -20,7 +20,7 @@ from threading import Thread
 from typing import IO, Any
 
 from gossipsim.results.report.figures.settings import Plot
-from gossipsim.utils.limits import find_unbound_cores
+from gossipsim.utils.thread_binding import find_unbound_cores
 
 Drawing = Callable[[], Iterable[Plot]]
 """Saves some figures. Their bytes do not depend on other drawings."""
