@@ -172,8 +172,8 @@ def test_changelog_has_every_revision_with_its_corrections() -> None:
     assert len(set(corrections)) == len(corrections) >= 74  # those up to revision 12
 
 
-def test_readme_shows_the_shipped_sweep() -> None:
-    shown = re.search(r"```json\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+def test_manual_shows_the_file_of_the_readmes_experiment() -> None:
+    shown = re.search(r"```json\n(.*?)```", (ROOT / "docs/constrained.md").read_text(), re.DOTALL)
     assert shown is not None
     assert shown[1] == (ROOT / "configs/experiments/pruning.json").read_text()
 
