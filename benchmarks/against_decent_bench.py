@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from gossipsim.cli.bench.jobs import LR, VECTOR, build_parts, step_cost
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.world.processes import single_thread_mode
 from gossipsim.world.transport import SingleProcessTransport
 

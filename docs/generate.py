@@ -159,7 +159,7 @@ def pages() -> dict[str, str]:
 
 def markdown(text: str) -> str:
     """A docstring as Markdown: indented formulas are code already, roles become code, "Source:" stands out."""
-    from gossipsim.spec.config.schema import strip_markup
+    from gossipsim.spec.config.params_schema import strip_markup
 
     text = re.sub(r":\w+:`~?(?:[\w.]+\.)?(\w+)`", r"`\1`", text)
     text = re.split(
@@ -264,7 +264,7 @@ def methods() -> str:
 
 
 def _choice() -> Iterator[str]:
-    from gossipsim.spec.config.schema import list_builtin_parts
+    from gossipsim.spec.config.builtin_parts import list_builtin_parts
 
     parts = {part.name: part for part in list_builtin_parts("strategy") if part.ours}
     if differ := parts.keys() ^ {name for group in CHOICE.values() for name in group}:
@@ -343,7 +343,7 @@ CONVENTIONS = {
 
 def algorithms() -> str:
     """The introduction, then a section per strategy, with its formulas, params and sources."""
-    from gossipsim.spec.config.schema import list_builtin_parts
+    from gossipsim.spec.config.builtin_parts import list_builtin_parts
 
     head = (ROOT / "docs" / "algorithms.head.md").read_text()
     answers = read_answers()
@@ -507,7 +507,7 @@ def readme() -> str:
 
 def parts() -> str:
     """A section per kind, a heading per class."""
-    from gossipsim.spec.config.schema import list_builtin_parts
+    from gossipsim.spec.config.builtin_parts import list_builtin_parts
 
     lines = [
         "# Parts",
@@ -572,7 +572,7 @@ def _omit_shared_options(name: str, sections: dict[str, list[str]]) -> list[str]
 
 def _params(part: Any) -> dict[str, str]:
     """The entry of each param, by its name."""
-    from gossipsim.spec.config.schema import build_params_schema
+    from gossipsim.spec.config.params_schema import build_params_schema
 
     schema = build_params_schema(part) or {}
     links = {name: link for link, names in DESCRIBED_ELSEWHERE.get(part.name, {}).items() for name in names}
@@ -730,7 +730,7 @@ def _table(header: list[str], rows: list[list[str]]) -> str:
 
 def _strategy_support(*, is_fatal: bool) -> str:
     """A row for each condition on the claims, with all settings that depend on it."""
-    from gossipsim.spec.config.schema import list_builtin_parts
+    from gossipsim.spec.config.builtin_parts import list_builtin_parts
     from gossipsim.trainers.algorithm.rules import RULES, Unless
 
     claims = {f"`{part.name}`": _default_claims(part) for part in list_builtin_parts("strategy") if part.ours}

@@ -11,17 +11,19 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple, TypedDict, get_type_hints
 
-from gossipsim.experiments.arguments import (
-    RING,
+from gossipsim.experiments.argument_types import (
     Callbacks,
     CompressionLike,
     DeviceLike,
     Engine,
-    Grid,
     LinksLike,
     MixingLike,
     Sweepable,
     TopologyLike,
+)
+from gossipsim.experiments.arguments import (
+    RING,
+    Grid,
     convert_topology,
     convert_weights,
     expand_sweep,

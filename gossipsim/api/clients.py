@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from gossipsim.data.assigned import FromFile
 from gossipsim.data.forms import PerNode
 from gossipsim.data.owner_files import SavedPartition, order_clients, peek_partition
-from gossipsim.experiments.builder.models import read_weights
+from gossipsim.experiments.builder.initial_weights import read_weights
 from gossipsim.spec.config import ConfigError
 from gossipsim.spec.config.graphs import convert_partition_file
 from gossipsim.spec.config.origins import abbreviate_names

@@ -14,8 +14,8 @@ from gossipsim.experiments.arguments import NamedValue, as_factory, replace_none
 from gossipsim.spec.build import BuildError, build
 from gossipsim.spec.built import OptimizerPath, PathWithDefaults
 from gossipsim.spec.config import ConfigError
+from gossipsim.spec.config.auto_momentum import AUTO
 from gossipsim.spec.config.choices import Sweep, split_partial, unfold
-from gossipsim.spec.config.expansion import AUTO
 from gossipsim.spec.config.json_source import to_json
 from gossipsim.spec.config.names import format_candidate_name, format_spec
 from gossipsim.spec.given import is_instance, is_scheduler, object_to_spec

@@ -12,7 +12,7 @@ from typing import Any, Literal, Unpack
 from gossipsim.api.axes import advise_problems, write_study
 from gossipsim.api.calls import Call, Draft, SharedOptions, begin_call, collect_view_options, takes_shared_options
 from gossipsim.api.optimizers import add_schedule, choose_optimizer, keep_rate_of_object, optimizer_to_spec
-from gossipsim.experiments.arguments import (
+from gossipsim.experiments.argument_types import (
     AugmentLike,
     DataLike,
     EvaluationInterval,
@@ -27,6 +27,8 @@ from gossipsim.experiments.arguments import (
     TaskLike,
     TokenizerLike,
     WeightsLike,
+)
+from gossipsim.experiments.arguments import (
     as_factory,
     convert_named,
     expand_sweep,

@@ -1,15 +1,26 @@
-"""The arguments of the Python API: their types, and their conversion to the specs of a configuration."""
+"""The arguments of the Python API, and their conversion to the specs of a configuration."""
 
 from __future__ import annotations
 
 import functools
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from os import PathLike
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
+from gossipsim.experiments.argument_types import ConstraintLike as ConstraintLike  # noqa: PLC0414
+from gossipsim.experiments.argument_types import EvaluationInterval as EvaluationInterval  # noqa: PLC0414
+from gossipsim.experiments.argument_types import Function as Function  # noqa: PLC0414
+from gossipsim.experiments.argument_types import NodeData as NodeData  # noqa: PLC0414
+from gossipsim.experiments.argument_types import OptimizerLike as OptimizerLike  # noqa: PLC0414
+from gossipsim.experiments.argument_types import PointLike as PointLike  # noqa: PLC0414
+from gossipsim.experiments.argument_types import RegularizerLike as RegularizerLike  # noqa: PLC0414
+from gossipsim.experiments.argument_types import ScheduleLike as ScheduleLike  # noqa: PLC0414
+from gossipsim.experiments.argument_types import StartLike as StartLike  # noqa: PLC0414
+from gossipsim.experiments.argument_types import StepSizeLike as StepSizeLike  # noqa: PLC0414
+from gossipsim.experiments.argument_types import StrategyLike as StrategyLike  # noqa: PLC0414
+from gossipsim.experiments.argument_types import Sweepable as Sweepable  # noqa: PLC0414
 from gossipsim.spec.build import is_spec
 from gossipsim.spec.config import ConfigError, Issue, graphs
 from gossipsim.spec.config.choices import Sweep, Tune, expand_inner_sweeps, find_choices, sweep_to_grid, unfold
@@ -216,139 +227,3 @@ def convert_weights(value: Any) -> Any:
 def get_script_name() -> str:
     """Default name of an experiment: the script or "notebook"."""
     return "notebook" if "ipykernel" in sys.modules else Path(sys.argv[0] or "python").stem or "python"
-
-
-# The types of the arguments. They need no import of torch.
-#
-# Your own parts need no base class, so they are described by their methods.
-
-
-if TYPE_CHECKING:
-    from torch import device
-    from torch.nn import Module
-    from torch.optim import Optimizer
-
-    from gossipsim.data.forms import PerNode
-else:
-    # Placeholders, so that `typing.get_type_hints` works without torch.
-    device, Module, Optimizer, PerNode = (type(name, (), {}) for name in ("device", "Module", "Optimizer", "PerNode"))
-
-
-type Sweepable[T] = T | Sweep[T]
-"""A value, or a :func:`gossipsim.sweep` of such values."""
-
-type SpecLike = str | Mapping[str, Any]
-"""A part as in a configuration: the name of a built-in part, a class path, or {"class": ..., "params": {...}}."""
-
-type Function = Callable[..., Any]
-
-type FilePath = str | PathLike[str]
-
-
-class Array(Protocol):
-    """A tensor, a numpy array, a sparse matrix or a DataFrame."""
-
-    @property
-    def shape(self) -> Any: ...
-
-
-class Indexable(Protocol):
-    """A data set, or a tuple or list of arrays or samples."""
-
-    def __getitem__(self, index: Any, /) -> Any: ...
-
-
-class Task(Protocol):
-    """See :class:`gossipsim.tasks.Task`."""
-
-    @property
-    def loss_fn(self) -> Any: ...
-
-
-class Scheduler(Protocol):
-    """A torch learning-rate scheduler."""
-
-    @property
-    def get_last_lr(self) -> Function: ...
-
-
-class Strategy(Protocol):
-    """See :class:`gossipsim.strategies.Strategy`."""
-
-    @property
-    def init(self) -> Function: ...
-    @property
-    def round(self) -> Function: ...
-
-
-class Graph(Protocol):
-    """A networkx graph, or a time-varying topology with the method `graph(round)`."""
-
-    @property
-    def graph(self) -> Any: ...
-
-
-class Compressor(Protocol):
-    """See :class:`gossipsim.compression.Compressor`."""
-
-    @property
-    def encode(self) -> Function: ...
-    @property
-    def decode(self) -> Function: ...
-
-
-class Links(Protocol):
-    """See :class:`gossipsim.network.Links`."""
-
-    @property
-    def deliver(self) -> Function: ...
-
-
-class FeasibleSet(Protocol):
-    """An object with a linear minimization oracle."""
-
-    @property
-    def lmo(self) -> Function: ...
-
-
-class ProjectedSet(Protocol):
-    """An object with a projection."""
-
-    @property
-    def project(self) -> Function: ...
-
-
-class Regularizer(Protocol):
-    """An object with a proximal operator."""
-
-    @property
-    def prox(self) -> Function: ...
-
-
-type ModelLike = Module | Callable[..., Module] | SpecLike
-type WeightsLike = Module | FilePath | PerNode
-type NodeData = Sequence[Any] | PerNode | Function
-type DataLike = Indexable | Iterable[Any] | PerNode | FilePath | Function
-type TaskLike = Task | Callable[..., Task] | SpecLike
-type OptimizerLike = Optimizer | Callable[..., Optimizer] | SpecLike
-type ScheduleLike = Scheduler | Function | SpecLike
-type StrategyLike = Strategy | Callable[..., Strategy] | SpecLike
-type PartitionLike = Function | Sequence[Iterable[Any]] | Mapping[Any, Iterable[Any]] | PathLike[str] | SpecLike
-type TopologyLike = Graph | Array | PathLike[str] | Sequence[Any] | Function | SpecLike
-type MixingLike = Array | PathLike[str] | Function | SpecLike
-type CompressionLike = Compressor | Callable[..., Compressor] | SpecLike
-type LinksLike = Links | Callable[..., Links] | SpecLike
-type AugmentLike = Function | SpecLike | Sequence[Function | SpecLike]
-type TokenizerLike = Function | FilePath | SpecLike
-type ConstraintLike = FeasibleSet | ProjectedSet | Function
-type RegularizerLike = Regularizer | Function
-type DeviceLike = str | device
-type PointLike = Array | Sequence[Any] | float
-type StartLike = PointLike | PerNode
-type StepSizeLike = float | Function | SpecLike
-
-type Callbacks = Sequence[object]
-"""Functions of the run, or objects with any of the methods of :class:`gossipsim.trainers.Callback`."""
-
-type Engine = Literal["auto", "loop", "stacked", "closed", "fast"]
-type EvaluationInterval = int | Literal["auto", "log"] | None

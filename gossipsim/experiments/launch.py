@@ -2,6 +2,8 @@
 
 :func:`run` is the public function. It and the commands call :func:`launch`. Heavy modules are imported inside
 functions, so a misspelled file name is reported without importing torch.
+
+Its first step is :func:`make_plan`, which reads the configuration and checks every run without writing anything.
 """
 
 from __future__ import annotations
@@ -189,9 +191,6 @@ def launch(
         return results
 
 
-# Plan and check
-
-
 @reduce_garbage_collection()
 @explain_wait("loading PyTorch and the data, and checking the experiment")
 def make_plan(options: Options) -> CheckedPlan:
@@ -222,7 +221,8 @@ def read_plan(options: Options) -> Plan:
 
 def _pin_named_gpu(plan: Plan) -> bool:
     """Keeps a device such as f"cuda:{local_rank}" for this rank alone. Returns whether the plan names one."""
-    from gossipsim.world.gpus import count_local_ranks, pin_gpu
+    from gossipsim.world.gpus import count_local_ranks
+    from gossipsim.world.rank_devices import pin_gpu
 
     device, *others = {str(run.trainer["params"].get("device")) for run in plan.runs}
     # With one rank per machine, all ranks can name the same index, which is part of the keys of their stored runs.
@@ -239,7 +239,7 @@ def check_plan(plan: Plan, options: Options) -> CheckedPlan:
     """
     from gossipsim.experiments.builder.inputs import note_inputs
     from gossipsim.experiments.builder.preflight import CheckedPlan, preflight
-    from gossipsim.experiments.execution.layout import warn_about_threads
+    from gossipsim.experiments.execution.core_messages import warn_about_threads
     from gossipsim.experiments.execution.local import find_fork_problem
     from gossipsim.spec.config import ConfigError, Issue
     from gossipsim.utils.torch_private import defer_compiler

@@ -1,4 +1,7 @@
-"""The kinds of parts that make up an experiment: their interfaces, packages, and the parameters that are filled in."""
+"""The kinds of parts that make up an experiment: their interfaces, packages, and the parameters that are filled in.
+
+:func:`list_paths` and :func:`find_paths_by_name` give the names and class paths of the built-in parts of each kind.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,9 @@ TASK_ATTRIBUTES = ("input_shape", "num_classes", "train", "loss_fn")
 
 Check = Callable[[type], str | None]
 """Returns why a class is not of a kind, such as "has no method fit"; None if it is."""
+
+_FURTHER_MODULES = {"optimizer": ("torch.optim",), "schedule": ("gossipsim.optim", "torch.optim.lr_scheduler")}
+"""Modules that are searched besides the package of a kind, whose names come first."""
 
 
 def _require_subclass(module: str, *names: str) -> Check:
@@ -205,13 +211,6 @@ _PART_PACKAGES = {kind.package.partition(".")[0] for kind in KINDS.values() if k
 
 PACKAGES = tuple(sorted({"cli.bench.jobs", *_PART_PACKAGES}))
 """Packages and modules of gossipsim that hold parts of an experiment. The others run, read and write."""
-
-
-# The names and class paths of the built-in parts.
-
-
-_FURTHER_MODULES = {"optimizer": ("torch.optim",), "schedule": ("gossipsim.optim", "torch.optim.lr_scheduler")}
-"""Modules that are searched besides the package of a kind, whose names come first."""
 
 
 def find_paths_by_name(name: str, kinds: Iterable[str] = KINDS) -> list[str]:

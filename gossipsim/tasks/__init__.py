@@ -15,14 +15,17 @@ Convex problems, with their optimum
     lasso              the constrained lasso
     matrix_completion  matrix completion
     table              a linear model on the user's table
+    table_targets      its targets, as users write them
     functions          one function per node
     least_squares      least squares and its minimum
-    linear_problem     linear models: their loss over all nodes, and its minimum
+    linear_problem     linear models: their loss over all nodes
+    linear_optimum     the minimum of that loss
     closed_form        their gradients without autograd
 
 Images
     classification     the base class, and the digits
     images             downloaded sets
+    downloads          locates and downloads their files
     vision             MNIST and its relatives
     photographs        CIFAR and SVHN
     femnist            characters with their writers
@@ -30,6 +33,7 @@ Images
 
 Language models from scratch
     text               next-token prediction
+    corpora            reads its texts
     token_files        files of tokens
     shakespeare        Tiny Shakespeare
     markov_text        Markov chains with a known entropy
@@ -37,12 +41,15 @@ Language models from scratch
 The user's own data
     dataset            its task
     sets               its training and held-out sets
+    set_checks         checks their classes and augmentation
     set_reading        reads them
     node_files         one file per node
     loaders            tasks with DataLoaders
     batches            batches of any structure
+    input_choice       which entry of a dict is the input
     signatures         what a model's forward takes
     conventions        how to call the loss and the metrics
+    broadcasting       notices outputs that are broadcast against targets
     fitting            adapts the task to a model
     input_gradients    autograd for models that differentiate their input
     model_loss         models that compute their own loss
@@ -50,6 +57,7 @@ The user's own data
 Texts for pretrained models
     tokenizers         loads a tokenizer
     text_samples       reads samples
+    text_entries       finds their entries by the usual names
     text_labels        classes, numbers or completions
     chats              chat templates
     text_batches       tokenizes a batch
@@ -58,9 +66,9 @@ Texts for pretrained models
 from gossipsim.tasks.averaging import AveragingTask
 from gossipsim.tasks.classification import DigitsSupervisedTask
 from gossipsim.tasks.dataset import DatasetTask
+from gossipsim.tasks.downloads import MissingDataError
 from gossipsim.tasks.femnist import FEMNISTSupervisedTask
 from gossipsim.tasks.functions import FunctionTask
-from gossipsim.tasks.images import MissingDataError
 from gossipsim.tasks.lasso import LassoTask
 from gossipsim.tasks.logistic import LogisticTask
 from gossipsim.tasks.markov_text import MarkovTextTask

@@ -1,4 +1,7 @@
-"""Classification with cross-entropy and accuracy, and a small data set of handwritten digits."""
+"""Classification with cross-entropy and accuracy, and a small data set of handwritten digits.
+
+:class:`SoftCrossEntropy` is the training loss for label smoothing and mixup.
+"""
 
 from __future__ import annotations
 
@@ -87,9 +90,6 @@ class DigitsSupervisedTask(Classification):
         test, val = order[:test_size], order[test_size : test_size + val_size]
         train = order[test_size + val_size :][:train_size]
         super().__init__((inputs[train], labels[train]), (inputs[val], labels[val]), (inputs[test], labels[test]), 10)
-
-
-# The training loss for label smoothing and mixup: cross-entropy against probabilities.
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,9 @@ which all engines can use. Otherwise the tensors of a set are (indices, labels),
 batch.
 
 :mod:`~gossipsim.tasks.set_reading` reads the data, and :mod:`~gossipsim.tasks.fitting` fits the task to a model.
+
+The members of :class:`DatasetTask` come in this order: losses and metrics, batches that are loaded from the data sets,
+variants of the task for a model, and reading the data.
 """
 
 from __future__ import annotations
@@ -32,15 +35,10 @@ from gossipsim.data.untouched import release_datasets
 from gossipsim.spec.built import is_built_by_user, notes_state
 from gossipsim.spec.objects.replicas import rebind_to_model
 from gossipsim.spec.signature import keeps_arguments
-from gossipsim.tasks.batches import (
-    InputChoice,
-    check_named_image,
-    convert_batch,
-    list_better_inputs,
-    parse_step_results,
-)
+from gossipsim.tasks.batches import convert_batch, parse_step_results
 from gossipsim.tasks.closed_form import ClosedForm, Criterion, identify_criterion
 from gossipsim.tasks.conventions import Call, Conventions, DefaultMetric, compute_default_metric
+from gossipsim.tasks.input_choice import InputChoice, check_named_image, list_better_inputs
 from gossipsim.tasks.input_gradients import AutogradHooks
 from gossipsim.tasks.model_loss import LABELS, LabelUse
 from gossipsim.tasks.outputs import IGNORE_INDEX, explain_target_shape, get_logits, move_classes_last, reshape_as_target
@@ -187,8 +185,6 @@ class DatasetTask:
             return None
         return self._reading.describe(self.texts.objective)
 
-    # Losses and metrics
-
     @property
     def metric_names(self) -> list[str]:
         """The names of the user's `metrics`."""
@@ -254,8 +250,6 @@ class DatasetTask:
         conventions = self.conventions
         needs_all_outputs = bool(conventions.functions) or conventions.default_metric == "rmse"
         return needs_all_outputs and conventions.has_needed_logits_only
-
-    # Batches that are loaded from the data sets
 
     @property
     def loads_batches(self) -> bool:
@@ -353,8 +347,6 @@ class DatasetTask:
         """Why the training samples that :meth:`load` reads differ between accesses; None if they do not."""
         causes = {source.randomness for source in self.sources["train"] if not source.is_remote}
         return "own" if "own" in causes else "global" if "global" in causes else None
-
-    # Variants for a model
 
     def for_model(self, model: nn.Module, samples: tuple[Tensor, Tensor], *, measured: bool = False) -> DatasetTask:
         """The task with the calling conventions that work for a model, found by trying them.
@@ -457,8 +449,6 @@ class DatasetTask:
             model.register_forward_hook(_logits_alone)
         if self.needs_grad and self.batches is None:
             AutogradHooks().register(model)
-
-    # Reading the data
 
     def _read_layout(self, base: Problem, uses_base_test_set: bool) -> None:
         """Sets the attributes that assign samples to nodes and batches."""

@@ -16,7 +16,8 @@ import torch
 from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.spec.signature import checked, keeps_arguments
-from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError
+from gossipsim.tasks.downloads import MissingDataError
+from gossipsim.tasks.images import Arrays, ImageTask
 from gossipsim.utils.files.idx import get_data_root
 
 IMAGE_SIDE = 28

@@ -19,16 +19,10 @@ from torch.utils.data import TensorDataset
 
 from gossipsim.data.sources import Sources
 from gossipsim.spec.introspection.python_code import list_used_names
-from gossipsim.tasks.batches import (
-    InputChoice,
-    Unpacking,
-    check_named_image,
-    convert_batch,
-    find_usual_input,
-    list_better_inputs,
-)
+from gossipsim.tasks.batches import Unpacking, convert_batch
 from gossipsim.tasks.conventions import fit_conventions, is_sigmoid_classifier, may_broadcast
 from gossipsim.tasks.dataset import DatasetTask
+from gossipsim.tasks.input_choice import InputChoice, check_named_image, find_usual_input, list_better_inputs
 from gossipsim.tasks.input_gradients import detach_outputs
 from gossipsim.tasks.model_loss import LabelUse, find_label_use, has_logits, has_token_labels
 from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits

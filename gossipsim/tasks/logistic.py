@@ -18,7 +18,8 @@ from gossipsim.spec.ranges import NonNegative, NonNegativeInt, Positive, Positiv
 from gossipsim.spec.signature import checked, keeps_arguments
 from gossipsim.tasks.classification import accuracy
 from gossipsim.tasks.closed_form import ClosedForm
-from gossipsim.tasks.linear_problem import EmpiricalRisk, Objective, detect_readout, find_optimum, weigh_samples
+from gossipsim.tasks.linear_optimum import find_optimum
+from gossipsim.tasks.linear_problem import EmpiricalRisk, Objective, detect_readout, weigh_samples
 from gossipsim.tasks.task import InMemory, Optimum
 from gossipsim.utils.streams import generator
 

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from gossipsim.data.forms import warn_about_data
+from gossipsim.spec.config.input_files import hash_file
 from gossipsim.spec.config.origins import abbreviate_names
-from gossipsim.spec.config.runs import hash_file
 from gossipsim.utils.files.column_roles import Table
 from gossipsim.utils.files.paths import FileError
 from gossipsim.utils.files.tables import read_tables

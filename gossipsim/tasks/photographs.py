@@ -18,7 +18,8 @@ from numpy.typing import ArrayLike, NDArray
 from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.spec.signature import checked, keeps_arguments
-from gossipsim.tasks.images import Arrays, ImageTask, MissingDataError, ValidationSource, ensure_dataset
+from gossipsim.tasks.downloads import MissingDataError, ensure_dataset
+from gossipsim.tasks.images import Arrays, ImageTask, ValidationSource
 from gossipsim.utils.files.idx import get_data_root
 
 

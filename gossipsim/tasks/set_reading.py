@@ -18,7 +18,8 @@ from gossipsim.data.problem import ROLES
 from gossipsim.data.ratings import convert_ratings, reads_ratings
 from gossipsim.data.sources import Collate, Sources
 from gossipsim.data.stand_ins import pad_dataset, pad_targets
-from gossipsim.tasks.batches import PIXEL_VALUES, RAW_IMAGE_NAMES, InputChoice, find_usual_input, read_labels
+from gossipsim.tasks.batches import read_labels
+from gossipsim.tasks.input_choice import PIXEL_VALUES, RAW_IMAGE_NAMES, InputChoice, find_usual_input
 from gossipsim.tasks.model_loss import LABELS
 from gossipsim.tasks.outputs import IGNORE_INDEX
 from gossipsim.tasks.sets import Sets

@@ -12,7 +12,7 @@ from pathlib import Path
 from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import PositiveInt, ProperFraction
 from gossipsim.spec.signature import checked, keeps_arguments
-from gossipsim.tasks.images import MissingDataError, ensure_dataset
+from gossipsim.tasks.downloads import MissingDataError, ensure_dataset
 from gossipsim.tasks.text import TextTask
 from gossipsim.utils.files.idx import get_data_root
 

@@ -20,7 +20,8 @@ from gossipsim.tasks.chats import TEMPLATE_ENTRIES, encode_chat, find_turn_end, 
 from gossipsim.tasks.model_loss import LABELS, shift_labels
 from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits
 from gossipsim.tasks.signatures import Objective, find_objective, find_transformer, unwrap_model, warn_vocabularies
-from gossipsim.tasks.text_samples import TOKENS, TextLayout, to_python
+from gossipsim.tasks.text_entries import TOKENS, to_python
+from gossipsim.tasks.text_samples import TextLayout
 from gossipsim.tasks.tokenizers import align_model, doubles_start, get_changes, list_missing_end, tokenize_serially
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
@@ -37,6 +38,9 @@ Sample = Mapping[str, Any]
 @dataclass(frozen=True)
 class TextCollator:
     """Makes a batch with `input_ids`, `attention_mask`, `labels` and the further numeric entries of some samples.
+
+    :meth:`fit` adapts the collator to a model. For a batch, `_encode` turns each sample into tokens and labels, and
+    `_pad` brings them to one length.
 
     Attributes:
         tokenizer: None if the samples are tokenized already.
@@ -88,8 +92,6 @@ class TextCollator:
         if self.shifts:
             batch[LABELS] = shift_labels(batch[LABELS])
         return pad_samples(further) | batch
-
-    # Fitting it to a model
 
     def fit(self, model: nn.Module, source: Source) -> tuple[TextCollator, list[str]]:
         """The collator for a model's kind, context length and padding, and warnings from the first samples of a source.
@@ -200,8 +202,6 @@ class TextCollator:
                 "batch; let the model use attention_mask and the tokenizer's pad_token_id",
             )
         ]
-
-    # One sample
 
     def _encode(self, sample: Sample) -> dict[str, Any]:
         """The tokens and the labels of a sample, as lists."""
@@ -321,8 +321,6 @@ class TextCollator:
         if self.head_classes and label >= 0:
             return self._label_numbers[self.layout.label_names[int(label)]]
         return int(label) if self.layout.label_names or self.layout.num_outputs != 1 else float(label)
-
-    # Padding
 
     def _pad(self, encoded: list[dict[str, Any]]) -> dict[str, Tensor]:
         import transformers

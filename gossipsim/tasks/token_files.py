@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.spec.config.runs import hash_file, hash_files
+from gossipsim.spec.config.input_files import hash_file, hash_files
 from gossipsim.utils.files.paths import FileError, resolve_spelling
 from gossipsim.world.shared_memory import map_file, unmap_memory
 

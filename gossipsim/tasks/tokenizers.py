@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 
 from torch import nn
 
-from gossipsim.spec.config.runs import hash_file
+from gossipsim.spec.config.input_files import hash_file
 from gossipsim.spec.given import is_instance
 from gossipsim.tasks.chats import find_turn_end
 from gossipsim.tasks.signatures import find_objective, find_transformer

@@ -13,7 +13,8 @@ from torch import Tensor
 from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.spec.signature import checked, keeps_arguments
-from gossipsim.tasks.images import MIN_CLASSES, Arrays, ImageTask, MissingDataError, ValidationSource, ensure_dataset
+from gossipsim.tasks.downloads import MissingDataError, ensure_dataset
+from gossipsim.tasks.images import MIN_CLASSES, Arrays, ImageTask, ValidationSource
 from gossipsim.utils.files.idx import find_idx_files, get_data_root, hash_dataset, is_published, read_idx
 from gossipsim.utils.files.paths import FileError, read_decompressed
 from gossipsim.utils.spelling import spell_value

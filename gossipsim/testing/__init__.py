@@ -11,25 +11,23 @@ Each law takes an experiment (a path or a dict, like :func:`gossipsim.run`) and 
 verification/ has the checks of results behind `gossipsim check` and `gossipsim reproduce`.
 """
 
+from gossipsim.testing.first_run import Config, LawBroken, fingerprint
 from gossipsim.testing.laws import (
     LAWS,
-    Config,
-    LawBroken,
     check,
     contraction,
     degenerate,
     feasibility,
-    fingerprint,
     layout,
     light_cone,
     list_laws,
     mean_preservation,
-    own_loop,
     relabelling,
-    resume,
     streams,
     traffic,
 )
+from gossipsim.testing.own_loop_law import own_loop
+from gossipsim.testing.resume_law import resume
 from gossipsim.testing.rounds import states
 
 __all__ = [

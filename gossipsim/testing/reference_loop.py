@@ -28,7 +28,7 @@ from gossipsim.engines.optimizer_state import (
     restore_scheduler,
     scheduler_to_tree,
 )
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.integrations.own_loop import Decentralized
 from gossipsim.nodes import needs_closure
 from gossipsim.strategies.local_steps import steps_of

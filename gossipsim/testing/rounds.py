@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from threadpoolctl import ThreadpoolController
 
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.experiments.builder.trial_rounds import build_nodes, start_trial_rounds
 from gossipsim.mixing import Mix
 from gossipsim.network import Delivery, Links, Mask, Matrix, Network

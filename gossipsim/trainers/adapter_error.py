@@ -24,7 +24,7 @@ from gossipsim.trainers.callbacks import Callback, Training
 from gossipsim.trainers.metrics import all_gather_json
 from gossipsim.utils.trees import view_bytes
 from gossipsim.world import World
-from gossipsim.world.collectives import collect_bytes, regroup_bytes
+from gossipsim.world.byte_transfer import collect_bytes, regroup_bytes
 
 BLOCK_NUMBERS = 1 << 20
 """Rank 0 takes the factors of a layer from as many nodes at a time as have this many numbers, or more."""

@@ -20,7 +20,7 @@ import torch
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.results import CannotWrite
-from gossipsim.spec.objects.state import Omissions
+from gossipsim.spec.objects.gaps import Omissions
 from gossipsim.trainers.checkpoints import (
     PAUSE_FACTOR,
     Checkpoint,
@@ -42,7 +42,7 @@ from gossipsim.utils.named_warnings import WarningText, to_run_message
 from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
 from gossipsim.world import PeerLost, Transport
-from gossipsim.world.collectives import exhausting
+from gossipsim.world.byte_transfer import exhausting
 from gossipsim.world.launcher import Emit
 from gossipsim.world.stopping import is_stop_requested, read_job_stop_timeout
 from gossipsim.world.transport import Transfer

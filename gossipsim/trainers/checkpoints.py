@@ -42,7 +42,7 @@ from gossipsim.utils.trees import (
 )
 from gossipsim.utils.write_errors import wrap_write_errors
 from gossipsim.world import World
-from gossipsim.world.collectives import PIECE_BYTES, Bytes, collect_bytes, open_share
+from gossipsim.world.byte_transfer import PIECE_BYTES, Bytes, collect_bytes, open_share
 
 # Checkpoints of a run: the folder `checkpoint` with its two newest states, and when the next one is due.
 #

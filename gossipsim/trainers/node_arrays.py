@@ -18,7 +18,7 @@ from torch import Tensor
 
 from gossipsim.utils.trees import view_bytes
 from gossipsim.world import World
-from gossipsim.world.collectives import Bytes, collect_bytes
+from gossipsim.world.byte_transfer import Bytes, collect_bytes
 
 NODE_PREFIX = "node."
 """Prefix of an array of a single node in parameters.npz. The node's number and a dot follow it."""

@@ -20,9 +20,10 @@ import torch
 
 from gossipsim.engines.optimizer_state import has_own_state_dict
 from gossipsim.nodes import Nodes
+from gossipsim.spec.objects.gaps import Omissions, fill_gaps, has_gaps, is_stored_path
 from gossipsim.spec.objects.generators import ignore_draws
 from gossipsim.spec.objects.optimizers import list_parameters
-from gossipsim.spec.objects.state import MIN_DATA_ITEMS, Omissions, digest_tree, fill_gaps, has_gaps, is_stored_path
+from gossipsim.spec.objects.state import MIN_DATA_ITEMS, digest_tree
 from gossipsim.trainers.algorithm.attributes import PartState
 from gossipsim.utils.trees import Tree
 from gossipsim.utils.user_code import is_user_object

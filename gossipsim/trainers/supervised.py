@@ -56,7 +56,7 @@ class SupervisedTrainer(CheckedOptions):
         Resumes from the newest checkpoint of the run, if there is one.
 
         Args:
-            parts: The components of the run, or the :class:`gossipsim.experiments.builder.build.Parts` passed to a
+            parts: The components of the run, or the :class:`gossipsim.experiments.builder.parts.Parts` passed to a
                 custom trainer.
 
         Returns:

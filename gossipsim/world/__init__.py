@@ -4,12 +4,15 @@ Rows and their hosts
     world                which process hosts which rows, and their exchanges
     columns              long rows in blocks
     collectives          sums from single messages
+    byte_transfer        bytes to and from rank 0, a piece at a time
     hosting              which nodes' data a process loads
 
 Transports
     transport            their interface
     shared_memory        on one machine
     group_transport      over gloo and NCCL
+    gloo_waits           waits for gloo while the job advances
+    receives_ahead       posts receives of gloo before their messages are known
 
 Starting ranks
     launcher             local ranks
@@ -18,7 +21,9 @@ Starting ranks
     agent                torchrun on machines that know only their head
     job_store            the store of a torchrun job
     process_group        joins a process group
-    processes            threads and memory of a process
+    loopback             explains a failed connection to a loopback address
+    processes            threads of a process, and whether others run
+    memory_budget        a process's share of the memory
 
 Stopping and failing
     stopping             stops after a common round
@@ -27,6 +32,8 @@ Stopping and failing
 
 GPUs
     gpus                 their number and settings
+    attention            reproducible attention on GPUs
+    rank_devices         the device of each rank
 
 Trying other people's code
     isolation            calls it in a fork, if a check needs one

@@ -16,8 +16,6 @@ from weakref import WeakSet
 
 import torch.distributed as dist
 
-# Observers see the calls that other code makes to process groups, without changing them.
-
 _OPERATION = re.compile("gather|reduce|scatter|broadcast|all_?to_?all|barrier|send|recv")
 
 # Scripts import the functions of torch.distributed by name, but all of these end in a method of the group.
@@ -25,6 +23,8 @@ _METHODS = {name: method for name, method in vars(dist.ProcessGroup).items() if 
 
 
 class Observer(Protocol):
+    """An observer sees the calls that other code makes to process groups, without changing them."""
+
     def notice_operation(self, name: str, group: dist.ProcessGroup, arguments: object) -> None:
         """Runs before an operation, such as "allreduce"."""
 

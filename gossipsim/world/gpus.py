@@ -1,4 +1,4 @@
-"""GPUs: their number, their assignment to ranks, and settings for reproducible results.
+"""GPUs: their number, whether a process that uses them can fork, and settings for reproducible results.
 
 A process that has used CUDA cannot fork others that use it, not even after only counting GPUs through CUDA. With any
 second device, or after `torch.compile`, a process that has run a backward pass cannot fork others that do, because
@@ -13,19 +13,18 @@ import re
 import sys
 import time
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache, partial
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from gossipsim.utils.launchers import is_under_torchrun, read_count
 from gossipsim.utils.spelling import spell_option
-from gossipsim.utils.torch_private import call_composite, is_bad_cuda_fork, override_operator
+from gossipsim.utils.torch_private import is_bad_cuda_fork
+from gossipsim.world.attention import make_attention_strict
 from gossipsim.world.forks import fork
-from gossipsim.world.timeout import name_ranks
 
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """The environment variable that `import gossipsim` sets, so that scripts can ask for CUDA before ranks are forked."""
@@ -228,128 +227,9 @@ def read_synced_clock(device: torch.device) -> float:
     return time.perf_counter()
 
 
-# Reproducible attention on GPUs.
-#
-# The fused kernels of `scaled_dot_product_attention` are deterministic only in torch's strict mode, which refuses all
-# operations without a deterministic kernel, such as the gradient of adaptive pooling. So that mode is on only during
-# the forward and the backward pass of attention. The unfused kernel would need memory for all pairs of tokens.
-
-
-_ATTENTION = "scaled_dot_product_attention"
-
-_is_attention_strict = False
-
-
-@contextmanager
-def make_attention_strict() -> Iterator[None]:
-    """A context for `torch.use_deterministic_algorithms(True, warn_only=True)` that makes attention deterministic."""
-    global _is_attention_strict  # noqa: PLW0603  an operator can have only one further kernel
-    if _is_attention_strict:
-        yield
-        return
-    _is_attention_strict = True
-    try:
-        with override_operator(_ATTENTION, _attend, ("AutogradCUDA", "AutogradCPU")):
-            yield
-    finally:
-        _is_attention_strict = False
-
-
-def _attend(*arguments: Any, **options: Any) -> Any:
-    if torch.compiler.is_compiling() or not torch.is_deterministic_algorithms_warn_only_enabled():
-        return call_composite(_ATTENTION, *arguments, **options)
-    # Autograd visits later operations first, so it reaches these views right after the operations of attention.
-    # Made from the last to the first, they keep the order in which the gradients of a repeated input are added.
-    inputs = [_leave_strict_mode_at(value) for value in reversed(arguments)][::-1]
-    _enter_strict_mode()
-    try:
-        output = call_composite(_ATTENTION, *inputs, **options)
-    finally:
-        _leave_strict_mode()
-    if output.requires_grad:
-        output.register_hook(_enter_strict_mode)
-    return output
-
-
-def _leave_strict_mode_at(value: Any) -> Any:
-    """An input whose gradient ends the strict mode."""
-    if not (isinstance(value, Tensor) and value.requires_grad and torch.is_grad_enabled()):
-        return value
-    view: Any = value.view_as(value)
-    view.register_hook(_leave_strict_mode)
-    return view
-
-
-def _enter_strict_mode(_: object = None) -> None:
-    if _is_attention_strict:  # a graph can outlive the run
-        torch.use_deterministic_algorithms(True)
-
-
-def _leave_strict_mode(_: object = None) -> None:
-    if _is_attention_strict:
-        torch.use_deterministic_algorithms(True, warn_only=True)
-
-
-# The device of each rank of a torchrun job. If a machine has too few GPUs, its ranks share them.
-
-
-_pinned_gpu: str | None = None
-
-
 def count_local_ranks() -> int:
     """The ranks that torchrun has started on this machine; 1 without torchrun."""
     return max(1, read_count("LOCAL_WORLD_SIZE")) if is_under_torchrun() else 1
-
-
-def pin_gpu(device: str | None) -> None:
-    """Makes "cuda" mean a GPU such as "cuda:1" for this rank. None: the GPU follows from the local rank."""
-    global _pinned_gpu  # noqa: PLW0603  it belongs to the process, since the runs of all ranks must be equal
-    _pinned_gpu = device
-
-
-def choose_rank_device(requested: str) -> str:
-    """The device of this process. Under torchrun, a GPU has its index."""
-    device = resolve_device(requested)
-    if device != "cuda" or not is_under_torchrun():
-        return device
-    return _pinned_gpu or f"cuda:{read_count('LOCAL_RANK') % max(1, count_gpus())}"
-
-
-def find_missing_gpu(device: str) -> str | None:
-    """Why this rank cannot have a result of :func:`choose_rank_device`, with the remedy; None if it can."""
-    if not is_gpu(device):
-        return None
-    available = count_gpus()
-    if available == 0:
-        return f"no GPU found on this machine; use {spell_option('device', 'cpu')}"
-    if torch.device(device).index >= available:
-        remedy = f"with {spell_option('device', 'cuda')}, the ranks share its GPUs"
-        return f"there is no {device} on this machine, whose last GPU is cuda:{available - 1}; {remedy}"
-    return None
-
-
-def find_mixed_devices(requested: Sequence[str]) -> str | None:
-    """Why this rank cannot train runs with all of these devices, with the remedy; None if they are the same one."""
-    devices = dict.fromkeys(map(choose_rank_device, requested))
-    if len(devices) == 1:
-        return None
-    return (
-        f"the cells need {' and '.join(devices)}, but under torchrun a rank has one device for all cells; "
-        "run one experiment per device, or start without torchrun"
-    )
-
-
-def require_matching_devices(devices: Sequence[str], problems: Sequence[str | None]) -> None:
-    """Raises ValueError unless all ranks have their devices, and all or none of these are GPUs."""
-    for rank, problem in enumerate(problems):
-        if problem is not None:
-            raise ValueError(f"device of rank {rank}: {problem}")
-    on_cpu = [rank for rank, device in enumerate(devices) if not is_gpu(device)]
-    if 0 < len(on_cpu) < len(devices):
-        raise ValueError(
-            f"device: {name_ranks(on_cpu)} would train on the CPU, and the rest on GPUs; "
-            f"use {spell_option('device', 'cpu')} on all ranks, or only machines with a GPU"
-        )
 
 
 def measure_gpu_share(device: torch.device) -> int:

@@ -19,29 +19,24 @@ Receives that are posted ahead have the channel's tag plus 16. NCCL has no tags,
 from __future__ import annotations
 
 import copy
-import ctypes
 import math
-import re
 import threading
-import time
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from queue import SimpleQueue
 from typing import Any, Literal, NamedTuple
 from weakref import WeakSet
 
-import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.distributed_c10d import Store
 
-from gossipsim.utils.progress import note_progress
-from gossipsim.world.timeout import TICK_SECONDS, ProgressWatch
-from gossipsim.world.transport import Begin, Messages, Meter, PeerLost, Transfer
+from gossipsim.world.gloo_waits import GlooWaits, Works, to_peer_lost
+from gossipsim.world.receives_ahead import HEAD_BYTES, ReceivesAhead
+from gossipsim.world.timeout import ProgressWatch
+from gossipsim.world.transport import Begin, Messages, Meter, Transfer
 
 _MAIN_TAG, _SIDE_TAG, _CONTROL_TAG, _UNUSED_TAG, _MAIL_TAG = range(5)
 _CHANNEL_TAGS = {"records": 5, "polls": 6}
@@ -60,7 +55,7 @@ class _Message(NamedTuple):
 
 
 class _Operation:
-    """A send or a receive of a :class:`_SharedGroup`. Its `work` is None once the group has been released."""
+    """A send or a receive of a :class:`SharedGroup`. Its `work` is None once the group has been released."""
 
     def __init__(self, work: Any) -> None:
         self.work = work
@@ -69,7 +64,7 @@ class _Operation:
         _require_open(self.work).wait(timeout)
 
 
-class _SharedGroup:
+class SharedGroup:
     """Owns a gloo group and its operations for all channels, so that :meth:`release` frees them at once.
 
     Each of them keeps threads of gloo alive. If it were left to the garbage collector, a fork could collect it, and
@@ -149,7 +144,7 @@ class GroupTransport:
         self.watch = watch
         self._nccl = nccl
         self._names = names or range(size)
-        self._gloo = _SharedGroup(gloo, self._names)
+        self._gloo = SharedGroup(gloo, self._names)
         self._waits = GlooWaits(self._gloo.is_connected)
         self._tag = _MAIN_TAG
         self._ahead: ReceivesAhead | None = None
@@ -410,239 +405,3 @@ def connect_gloo(store: Store, rank: int, size: int, patience: timedelta) -> obj
     """A gloo group that torch.distributed does not register, so ranks outside of it need not take part. Collective."""
     prefixed = dist.PrefixStore("gloo", store)  # type: ignore[attr-defined]
     return run_collective(lambda: dist.ProcessGroupGloo(prefixed, rank, size, patience))
-
-
-# Waits for operations of gloo, for as long as the job advances.
-#
-# A wait of gloo can be neither extended nor cancelled. Its timeout closes all connections, and closing them does not
-# end the wait for a message that is under way. So a thread waits without a deadline, and the caller can abandon it.
-
-
-Works = Sequence[tuple[Any, int]]
-"""Pending operations, each with the rank by which errors call its peer."""
-
-_NO_DEADLINE = timedelta(days=3650)
-
-PROBE_SECONDS = 2.0
-"""Seconds between two probes of a long wait's connection. gloo keeps some bytes for each, so they are rare."""
-
-
-class _Wait:
-    """One wait for some operations.
-
-    Attributes:
-        peer: The rank that it waits for at present.
-        unfinished: A lock that is released at its end.
-    """
-
-    def __init__(self, works: Works) -> None:
-        self._works = works
-        self.peer = works[0][1]
-        self.error: Exception | None = None
-        self.unfinished = threading.Lock()
-        self.unfinished.acquire()
-
-    def run(self) -> None:
-        try:
-            self._wait_for_works()
-        except Exception as error:
-            self.error = error
-        self._works = ()  # the caller frees them, so this thread has left torch before the process can exit
-        self.unfinished.release()
-
-    def _wait_for_works(self) -> None:
-        for work, peer in self._works:
-            self.peer = peer
-            work.wait(_NO_DEADLINE)
-            note_progress()
-
-
-class _Waiter:
-    """A thread that runs the waits in its inbox, until it gets None."""
-
-    def __init__(self) -> None:
-        self.inbox: SimpleQueue[_Wait | None] = SimpleQueue()
-        self.thread = threading.Thread(target=self._serve, name="gossipsim-wait", daemon=True)
-        self.thread.start()
-
-    def _serve(self) -> None:
-        for wait in iter(self.inbox.get, None):
-            wait.run()
-
-
-class GlooWaits:
-    """The waits of one group. Several threads may wait at once.
-
-    Args:
-        is_connected: Probes the connection to a peer.
-
-    Attributes:
-        is_disconnected: Set it to end all waits.
-    """
-
-    def __init__(self, is_connected: Callable[[int], bool]) -> None:
-        self._is_connected = is_connected
-        self.is_disconnected = False
-        self._idle: list[_Waiter] = []  # a new thread would double the cost of a wait
-
-    def wait(self, works: Works, watch: ProgressWatch, disconnect: Callable[[], None]) -> None:
-        """Returns when all operations are complete. Calls `disconnect` if it gives up.
-
-        Raises:
-            PeerLost: A connection is closed, or the job is stuck.
-        """
-        if not works:
-            return
-        wait = _Wait(works)
-        since = time.monotonic()
-        if math.isinf(watch.timeout):
-            wait.run()
-        else:
-            try:
-                self._run_in_thread(wait, watch, since)
-            except BaseException:  # also Ctrl-C
-                disconnect()
-                wait.unfinished.acquire(timeout=TICK_SECONDS)  # leaving gloo while Python exits would abort the process
-                raise
-        if wait.error is None:
-            return
-        if not isinstance(wait.error, RuntimeError):
-            raise wait.error
-        if watch.measure_stall(since) > watch.timeout - 2 * TICK_SECONDS:  # the peer has given up a moment earlier
-            raise PeerLost(watch.describe_stall(), wait.peer, has_timed_out=True) from wait.error
-        raise to_peer_lost(wait.error, wait.peer) from wait.error
-
-    def _run_in_thread(self, wait: _Wait, watch: ProgressWatch, since: float) -> None:
-        try:
-            waiter = self._idle.pop()
-        except IndexError:
-            waiter = _Waiter()
-        waiter.inbox.put(wait)
-        probed_at = since
-        lost_peer = None
-        try:
-            while not wait.unfinished.acquire(timeout=TICK_SECONDS / 2):
-                if watch.is_stuck(since):
-                    raise PeerLost(watch.describe_stall(), wait.peer, has_timed_out=True)
-                if self.is_disconnected:
-                    raise PeerLost("the connection has been closed", wait.peer)
-                if time.monotonic() > probed_at + PROBE_SECONDS:
-                    if (peer := wait.peer) == lost_peer:  # not at once: a peer may end after its last message
-                        raise PeerLost("it has closed the connection during a message", peer)
-                    lost_peer = None if self._is_connected(peer) else peer
-                    probed_at = time.monotonic()
-        except BaseException:
-            waiter.inbox.put(None)
-            raise
-        self._idle.append(waiter)
-        if self.is_disconnected:
-            self.end_threads()
-
-    def end_threads(self) -> None:
-        """Ends the idle threads."""
-        while True:
-            try:
-                waiter = self._idle.pop()
-            except IndexError:
-                return
-            waiter.inbox.put(None)
-            waiter.thread.join()
-
-
-def to_peer_lost(error: RuntimeError, peer: int | None = None) -> PeerLost:
-    """Converts torch's RuntimeError, which means that a peer is gone or unreachable."""
-    reason = re.sub(r"^\[\S+\] ", "", str(error).splitlines()[0])  # gloo prepends its source line
-    has_timed_out = bool(re.search("im(ed|ing) out", reason))
-    return PeerLost(reason.partition(". ")[0], peer, has_timed_out=has_timed_out)
-
-
-# Posts gloo receives before their messages are known, so that a message costs one latency.
-#
-# gloo sends a message only after the receiver's ready notification has arrived, which costs an extra latency, or two if
-# the receiver is late. It accepts a buffer that is larger than the message. So a receiver keeps some buffers posted for
-# each peer that has sent before, whatever the graph. The head of a message goes into the oldest buffer, and is copied
-# from there. The rest of a long message is received in place: its notification is sent while the head is in transit.
-
-
-HEAD_BYTES = 1 << 18
-"""Size of a buffer. Sending it takes 21 ms at 100 Mbit/s, which is about the latency within a continent."""
-
-OPEN_RECEIVES = 4
-"""Buffers per peer. A notification then has two rounds to arrive, even if a round has two exchanges."""
-
-_TAG_OFFSET = 16
-"""Message heads have their own tags, above the channels' tags."""
-
-_GUARD_BYTES = 64
-"""Bytes past the message are zero. This many are checked to detect a message that is longer than expected."""
-
-
-class _Buffer(NamedTuple):
-    tensor: Tensor
-    work: Any
-
-
-class ReceivesAhead:
-    """Provides `send` and `recv` like the process group that it wraps, for the heads of messages.
-
-    All ranks must use this wrapper for the same messages. Each tag may be used by a different thread.
-    """
-
-    def __init__(self, gloo: _SharedGroup) -> None:
-        self._gloo = gloo
-        self._posted: dict[tuple[int, int], deque[_Buffer]] = {}  # by peer and tag
-        self._sent_to: set[tuple[int, int]] = set()
-        self._free: list[Tensor] = []
-
-    def send(self, tensors: list[Tensor], peer: int, tag: int) -> Any:
-        self._sent_to.add((peer, tag))
-        return self._gloo.send(tensors, peer, tag + _TAG_OFFSET)
-
-    def recv(self, tensors: list[Tensor], peer: int, tag: int) -> _Arrival:
-        (tensor,) = tensors
-        assert tensor.is_contiguous()
-        assert tensor.nbytes <= HEAD_BYTES
-        posted = self._posted.setdefault((peer, tag), deque())
-        buffer = posted.popleft() if posted else self._post_buffer(peer, tag)
-        return _Arrival(buffer, tensor, self._free)
-
-    def refill(self, peers: list[int], tag: int) -> None:
-        """Replaces the buffers that :meth:`recv` has taken for these peers."""
-        for peer in peers:
-            posted = self._posted[peer, tag]
-            with suppress(RuntimeError):  # the peer may have ended after its last message, which is in a buffer
-                while len(posted) < OPEN_RECEIVES:
-                    posted.append(self._post_buffer(peer, tag))
-
-    def _post_buffer(self, peer: int, tag: int) -> _Buffer:
-        try:
-            tensor = self._free.pop()
-        except IndexError:  # numpy's zeros take no memory until they are written
-            tensor = torch.from_numpy(np.zeros(HEAD_BYTES + _GUARD_BYTES, np.uint8))
-        return _Buffer(tensor, self._gloo.recv([tensor], peer, tag + _TAG_OFFSET))
-
-    def close(self) -> list[tuple[Any, int]]:
-        """Fills the peers' open buffers, since gloo cannot cancel a receive. Returns (work, peer) pairs to wait on."""
-        filler = torch.zeros(1, dtype=torch.uint8, device="cpu")
-        works = [(buffer.work, peer) for (peer, _), posted in self._posted.items() for buffer in posted]
-        for peer, tag in self._sent_to:
-            works += [(self._gloo.send([filler], peer, tag + _TAG_OFFSET), peer) for _ in range(OPEN_RECEIVES)]
-        return works
-
-
-class _Arrival(NamedTuple):
-    """A message on its way into a buffer."""
-
-    buffer: _Buffer
-    target: Tensor
-    free: list[Tensor]
-
-    def wait(self, timeout: timedelta) -> None:
-        self.buffer.work.wait(timeout)
-        address = self.buffer.tensor.data_ptr()
-        nbytes = self.target.nbytes
-        if ctypes.string_at(address + nbytes, _GUARD_BYTES) != bytes(_GUARD_BYTES):
-            raise ValueError(f"a message has more than the expected {nbytes} bytes; all ranks must make the same calls")
-        ctypes.memmove(self.target.data_ptr(), address, nbytes)
-        ctypes.memset(address, 0, nbytes)
-        self.free.append(self.buffer.tensor)

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import sys
-import threading
-import time
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 
@@ -20,12 +17,12 @@ from torch.distributed.distributed_c10d import ProcessGroup as TorchGroup
 from torch.distributed.distributed_c10d import Store
 from torch.distributed.rendezvous import rendezvous
 
-from gossipsim.utils.launchers import has_several_machines
 from gossipsim.world.failure import FailureBoard
 from gossipsim.world.gpus import select_gpu
 from gossipsim.world.group_transport import GroupTransport, connect_gloo, run_collective
 from gossipsim.world.job_store import choose_startup_timeout, open_job_store, watch_progress
-from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, Transport, read_requested_transport, read_timeout
+from gossipsim.world.loopback import explain_loopback
+from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, read_requested_transport, read_timeout
 
 created_groups: weakref.WeakSet[TorchGroup] = weakref.WeakSet()
 """The groups of :func:`create_torch_group`. Their timeout is not a choice of the script."""
@@ -163,75 +160,3 @@ def has_reported_to_torchrun(rank: int) -> bool:
     except OSError, ValueError, LookupError, TypeError:
         return False
     return not str(message).startswith(PeerLost.__name__)
-
-
-# Baseline of `gossipsim bench`: an exchange with torch.distributed's isend and irecv for every single parameter.
-#
-# Its processes must be connected by gloo.
-
-
-def build_parameter_exchange(shapes: list[torch.Size], transport: Transport) -> Callable[[], None]:
-    """A round on a ring: every parameter is sent to both neighbors, and replaced by the mean of three."""
-    params = [torch.ones(shape) for shape in shapes]
-    peers = [(transport.rank - 1) % transport.size, (transport.rank + 1) % transport.size]
-    peer_params = [[torch.empty(shape) for shape in shapes] for _ in peers]
-
-    def exchange() -> None:
-        requests = [dist.isend(p, peer) for peer in peers for p in params]
-        requests += [dist.irecv(p, peer) for peer, received in zip(peers, peer_params, strict=True) for p in received]
-        for request in requests:
-            assert request is not None
-            request.wait()
-        for p, a, b in zip(params, *peer_params, strict=True):
-            p.add_(a).add_(b).mul_(1 / 3)
-
-    return exchange
-
-
-# Explains a connection between machines that fails because gloo has offered a loopback address.
-#
-# gloo listens on the address of the host name, which is 127.0.1.1 on Debian and Ubuntu. Only the rank that calls this
-# address gets an error. The rank that listens would wait until the timeout, so it reads the error from the store.
-
-
-POLL_SECONDS = 1.0
-
-_KEY = "loopback"
-
-
-@contextmanager
-def explain_loopback(store: Store) -> Iterator[None]:
-    """A context in which ranks connect over gloo. If one cannot reach a loopback address, all end with the remedy."""
-    if not has_several_machines():
-        yield
-        return
-    ended = threading.Event()
-    watcher = threading.Thread(target=_exit_if_posted, args=(store, ended), daemon=True)
-    watcher.start()
-    try:
-        try:
-            yield
-        finally:
-            ended.set()
-            watcher.join()
-    except RuntimeError as error:
-        offered = re.search(r"\[(127\.[\d.]+|::1)\]:\d+", str(error))
-        if offered is None:
-            raise
-        message = (
-            f"the machines cannot connect, because a rank has offered its loopback address {offered[1]}. On each "
-            "machine, name the interface that leads to the others, as in `export GLOO_SOCKET_IFNAME=eth0`; "
-            "launch/multihost.sh finds it"
-        )
-        with suppress(RuntimeError):
-            store.set(_KEY, message)
-            time.sleep(2 * POLL_SECONDS)  # the store may end with this rank
-        raise ValueError(message) from error
-
-
-def _exit_if_posted(store: Store, ended: threading.Event) -> None:
-    with suppress(RuntimeError):  # the store has ended
-        while not ended.wait(POLL_SECONDS):
-            if store.check([_KEY]):
-                print(f"error: {store.get(_KEY).decode()}", file=sys.stderr, flush=True)
-                os._exit(1)  # gloo's wait cannot be interrupted

@@ -1,11 +1,10 @@
-"""This process and others on this machine: threads and memory; whether processes run; crash traces."""
+"""This process and others on this machine: their threads, whether they run, and their crash traces."""
 
 from __future__ import annotations
 
 import ctypes
 import faulthandler
 import os
-import resource
 import signal
 import sys
 import time
@@ -20,7 +19,6 @@ import torch
 from threadpoolctl import ThreadpoolController
 
 from gossipsim.utils.freed_memory import release_freed_memory, warm_up_allocator
-from gossipsim.utils.limits import OWN_STATUS, read_entry, read_limits
 from gossipsim.utils.processes import read_process_state
 
 CHECK_SECONDS = 0.5
@@ -240,52 +238,3 @@ class CrashTraces:
         if self._file is not None:
             os.close(self._file)
             self._file = None
-
-
-# This process's share of the memory of its job, and a guard that turns an excess into a MemoryError.
-
-
-_is_data_limit_temporary = ContextVar("is_data_limit_temporary", default=False)
-
-MAX_MEMORY_PERCENT = 75
-"""Percentage of the free memory that a check may use."""
-
-
-def measure_memory_budget() -> int:
-    """Bytes for this process: its share of the job's memory on this host, within `ulimit -d` and `ulimit -v`.
-
-    Ranks of torchrun each load the data, while forked ranks share that of their parent. The budget does not depend on
-    the load of the machine, and so neither on :func:`limit_memory`.
-    """
-    share = read_limits().memory // int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-    limits = {"VmSize": resource.getrlimit(resource.RLIMIT_AS)[0]}
-    if not _is_data_limit_temporary.get():
-        limits["VmData"] = resource.getrlimit(resource.RLIMIT_DATA)[0]
-    rooms = [limit - _read_usage(usage) for usage, limit in limits.items() if limit != resource.RLIM_INFINITY]
-    return min([share, *rooms])
-
-
-@contextmanager
-def limit_memory() -> Iterator[None]:
-    """In this context, allocating too much memory raises a MemoryError. Otherwise, Linux would kill the process.
-
-    An existing limit stays.
-    """
-    free = read_limits().free_memory
-    used = _read_usage("VmData")
-    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
-    if not (free and used and soft_limit == resource.RLIM_INFINITY):
-        yield
-        return
-    resource.setrlimit(resource.RLIMIT_DATA, (used + MAX_MEMORY_PERCENT * free // 100, hard_limit))
-    token = _is_data_limit_temporary.set(True)
-    try:
-        yield
-    finally:
-        _is_data_limit_temporary.reset(token)
-        resource.setrlimit(resource.RLIMIT_DATA, (soft_limit, hard_limit))
-
-
-def _read_usage(name: str) -> int:
-    """Bytes of this process, such as "VmData". 0 on systems without /proc."""
-    return 1024 * read_entry(OWN_STATUS, f"{name}:")

@@ -23,17 +23,16 @@ from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.utils.processes import BOOT_ID_FILE
 from gossipsim.utils.trees import view_bytes
 from gossipsim.world.failure import FailureBoard
-from gossipsim.world.gpus import (
+from gossipsim.world.gpus import select_gpu, uses_cuda
+from gossipsim.world.job_store import gather_from_job
+from gossipsim.world.process_group import ProcessGroup
+from gossipsim.world.processes import supervised_by_parent
+from gossipsim.world.rank_devices import (
     choose_rank_device,
     find_missing_gpu,
     find_mixed_devices,
     require_matching_devices,
-    select_gpu,
-    uses_cuda,
 )
-from gossipsim.world.job_store import gather_from_job
-from gossipsim.world.process_group import ProcessGroup
-from gossipsim.world.processes import supervised_by_parent
 from gossipsim.world.shared_memory import SharedMemory, SharedMemoryTransport
 from gossipsim.world.timeout import ProgressWatch
 from gossipsim.world.transport import (

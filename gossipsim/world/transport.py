@@ -7,6 +7,8 @@ is the lowest level of communication, and the only one that depends on how the p
     SharedMemoryTransport    shared_memory      processes on one machine
     GroupTransport           group_transport    gloo and NCCL, through torch.distributed
     HybridTransport          rendezvous         shared memory within each machine, a process group between them
+
+The environment variables GOSSIPSIM_TRANSPORT and GOSSIPSIM_TIMEOUT are read here, too.
 """
 
 from __future__ import annotations
@@ -244,9 +246,6 @@ class JointTransfer:
     def wait(self) -> None:
         for part in self._parts:
             part.wait()
-
-
-# The environment variables of transports.
 
 
 def read_timeout(default: float = DEFAULT_TIMEOUT) -> float:

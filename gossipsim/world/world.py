@@ -23,7 +23,8 @@ import torch
 from numpy.typing import NDArray
 
 from gossipsim.utils.trees import view_bytes
-from gossipsim.world.collectives import BackgroundExchange, Collectives, Scaling, blocks, distribute_bytes
+from gossipsim.world.byte_transfer import distribute_bytes
+from gossipsim.world.collectives import BackgroundExchange, Collectives, Scaling, blocks
 from gossipsim.world.transport import Loan, Messages, SingleProcessTransport, Transfer, Transport
 
 Addresses = NDArray[np.int64]
@@ -38,6 +39,16 @@ _TEXT_HEAD = struct.Struct(f"<I{SHORT_TEXT_BYTES}s")
 
 class World:
     """Which of the `nodes` rows this process hosts, and the exchange of rows and sums between processes.
+
+    The methods form five groups:
+
+        placement of nodes, which sends nothing      hosting, count_by_rank, share
+        exchanges of rows between two ranks          begin, send_together, exchange, exchange_bytes
+        sums over all nodes                          sum, mean, begin_collective
+        all rows on rank 0                           gather, scatter
+        numbers and strings for all processes        all_gather, share_numbers, agree, broadcast_text
+
+    Files and records do not gather the rows, but use :mod:`~gossipsim.world.byte_transfer`, which needs less memory.
 
     Attributes:
         blocks: IDs of the nodes of each rank.
@@ -57,8 +68,6 @@ class World:
         self._background: BackgroundExchange[Any] | None = None
         self._unfinished: list[IncomingRows] = []  # gloo hangs if the buffer of a pending message is freed
 
-    # Placement of nodes. These methods send nothing.
-
     def hosting(self, chosen: NDArray[np.bool_]) -> torch.Tensor:
         """The part of a mask (N,) for the hosted nodes, as (n, 1) to broadcast over rows."""
         hosted_mask = torch.from_numpy(chosen[self.hosted.start : self.hosted.stop])
@@ -71,8 +80,6 @@ class World:
     def share(self, items: int) -> range:
         """This process's share of `items` pieces of work."""
         return blocks(items, self.size)[self.rank]
-
-    # Point-to-point exchanges of rows, for gossip.
 
     def begin(
         self, X: torch.Tensor, sends: Sequence[tuple[int, RowSelection]], receives: Sequence[tuple[int, int]]
@@ -121,8 +128,6 @@ class World:
         if sends or receives:
             self.transport.begin(sends, receives).wait()
         return received
-
-    # Sums over all nodes: all-reduces and servers.
 
     @property
     def collectives(self) -> Collectives:
@@ -178,9 +183,6 @@ class World:
         if background is not None:
             background.wait()
 
-    # All rows in one place, on rank 0. Files and records use :mod:`~gossipsim.world.collectives`, which needs less
-    # memory.
-
     def gather(self, X: torch.Tensor) -> torch.Tensor | None:
         """All rows (N, d) on rank 0, None elsewhere."""
         if self.size == 1:
@@ -201,8 +203,6 @@ class World:
         share = distribute_bytes(self.transport, [] if rows is None else map(view_bytes, rows), sizes)
         X.view(-1).view(torch.uint8).copy_(share)
         return X
-
-    # Numbers and strings for all processes: records and decisions.
 
     def all_gather(self, values: torch.Tensor, items: int) -> torch.Tensor:
         """Collects one record per item, in item order: (len(share(items)), k) float64 -> (items, k) everywhere."""

@@ -11,7 +11,7 @@ import torch
 from rich.console import Console
 
 import gossipsim as gs
-from gossipsim.experiments.execution.warnings import warn_not_converged
+from gossipsim.experiments.execution.convergence_warnings import warn_not_converged
 from gossipsim.optim import regularizers
 from gossipsim.results.report import build
 from tests.experiments.execution.summary import print_summary

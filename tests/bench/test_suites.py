@@ -18,7 +18,7 @@ from gossipsim.cli.bench import exchange, federated, many_nodes, networks, one_n
 from gossipsim.cli.bench.jobs import LOGISTIC, MLP, Workers, build_parts, make_images_spec
 from gossipsim.cli.bench.many_nodes import NaiveLoop, SpeedupCase
 from gossipsim.cli.bench.measuring import Figures
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.nodes import Nodes
 from gossipsim.world import World
 from gossipsim.world.processes import single_thread_mode

@@ -18,7 +18,7 @@ import gossipsim as gs
 from gossipsim.spec.introspection.loaded_code import describe_edited_modules
 from gossipsim.spec.introspection.own_code import OwnCode
 from gossipsim.spec.locate import locate
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from gossipsim.utils.import_path import importing_from, use_import_path
 from tests.caller.state import list_changes, read_state
 from tests.helpers import FULL_BATCHES, config

@@ -14,9 +14,9 @@ import torch
 from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, NodeStates, gather_state, scatter_state
 from gossipsim.trainers.node_arrays import StreamedArray, read_rows, stream_by_name, stream_rows, write_npz
 from gossipsim.utils.trees import PackedTrees
-from gossipsim.world import World, collectives
-from gossipsim.world.collectives import exhausting
-from gossipsim.world.processes import _read_usage
+from gossipsim.world import World, byte_transfer
+from gossipsim.world.byte_transfer import exhausting
+from gossipsim.world.memory_budget import _read_usage
 from tests.world.ranks import on_ranks
 
 NODES = 3
@@ -37,7 +37,7 @@ def tensors_of(node):
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2, pytest.param(4, marks=pytest.mark.slow)])
 def test_streamed_arrays_are_those_of_numpy(processes, tmp_path, monkeypatch):
-    monkeypatch.setattr(collectives, "PIECE_BYTES", 7)
+    monkeypatch.setattr(byte_transfer, "PIECE_BYTES", 7)
     X = torch.arange(24.0).view(NODES, 8)[:, :5]
     path = tmp_path / "arrays.npz"
 
@@ -46,7 +46,7 @@ def test_streamed_arrays_are_those_of_numpy(processes, tmp_path, monkeypatch):
         arrays = {"rows": stream_rows(world, X[world.hosted.start : world.hosted.stop])}
         arrays |= stream_by_name(world, [tensors_of(node) for node in world.hosted], "beside.")
         arrays["whole"] = StreamedArray.of(np.arange(3))
-        with collectives.exhausting(itertools.chain(*(array.pieces for array in arrays.values()))):
+        with byte_transfer.exhausting(itertools.chain(*(array.pieces for array in arrays.values()))):
             if world.rank == 0:
                 with path.open("wb") as file:
                     write_npz(file, arrays)
@@ -75,13 +75,13 @@ def test_streamed_arrays_are_those_of_numpy(processes, tmp_path, monkeypatch):
 
 
 def test_senders_finish_if_rank_0_cannot_write(monkeypatch):
-    monkeypatch.setattr(collectives, "PIECE_BYTES", 2)
+    monkeypatch.setattr(byte_transfer, "PIECE_BYTES", 2)
 
     def work(transport):
-        stream = collectives.collect_bytes(transport, [np.zeros(99, np.uint8)], [99, 99])
+        stream = byte_transfer.collect_bytes(transport, [np.zeros(99, np.uint8)], [99, 99])
         has_failed = False
         try:
-            with collectives.exhausting(stream):
+            with byte_transfer.exhausting(stream):
                 for _ in stream:
                     raise OSError("disk full")
         except OSError:
@@ -103,7 +103,7 @@ def test_rank_0_needs_no_more_memory_than_the_others(tmp_path):
         before = _read_usage("VmHWM")
         states = gather_state(world, [{"x": X[0]}])
         rows = stream_rows(world, X)
-        with collectives.exhausting(itertools.chain(states.pieces, rows.pieces)):
+        with byte_transfer.exhausting(itertools.chain(states.pieces, rows.pieces)):
             if world.rank == 0:
                 folder.write(Checkpoint(1, 1, PackedTrees.of([{}]), states), durable=False)
                 with (tmp_path / "rows.npz").open("wb") as file:
@@ -128,7 +128,7 @@ def test_failed_write_of_a_checkpoint_takes_all_pieces(tmp_path, monkeypatch):
 
 
 def test_state_is_read_tensor_by_tensor(monkeypatch):
-    monkeypatch.setattr(collectives, "PIECE_BYTES", 8)
+    monkeypatch.setattr(byte_transfer, "PIECE_BYTES", 8)
     stored = torch.arange(12.0).view(3, 4)
     states = gather_state(World(1), [list(stored)])
     unread = list(states.pieces)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, broadcast_state, gather_state, scatter_state
 from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
-from gossipsim.world import World, collectives
+from gossipsim.world import World, byte_transfer
 from gossipsim.world.transport import Transport
 from tests.world.ranks import on_ranks
 
@@ -91,13 +91,13 @@ def _tree_of(node: int) -> Tree:
 def test_trees_are_readable_by_any_number_of_processes(
     write: int, read: int, way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(collectives, "PIECE_BYTES", 7)
+    monkeypatch.setattr(byte_transfer, "PIECE_BYTES", 7)
     folder = CheckpointFolder(tmp_path, "key")
 
     def writes(transport: Transport) -> None:
         world = World(NODES, transport)
         states = gather_state(world, [_tree_of(node) for node in world.hosted])
-        with collectives.exhausting(states.pieces):
+        with byte_transfer.exhausting(states.pieces):
             if world.rank == 0:
                 folder.write(Checkpoint(1, 1, PackedTrees.of([{"step": torch.ones(3)}]), states))
 

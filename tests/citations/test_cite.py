@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from gossipsim.cli import app
 from gossipsim.results.report.citations import _read_data, cite, find_sources, read_entries
-from gossipsim.spec.config.schema import BuiltinPart, list_builtin_parts
+from gossipsim.spec.config.builtin_parts import BuiltinPart, list_builtin_parts
 
 FOLKLORE = {
     "strategy": {"AllReduce", "LocalOnly"},

@@ -333,7 +333,7 @@ def test_self_loops_and_unusual_optimizers_are_accepted(place: Workplace) -> Non
 @pytest.mark.parametrize("dim", [10**8, 10**15])
 def test_config_too_large_for_memory_is_refused(place: Workplace, monkeypatch: pytest.MonkeyPatch, dim: int) -> None:
     """As if 400 MB were free; afterwards there is no limit."""
-    monkeypatch.setattr("gossipsim.world.processes.MAX_MEMORY_PERCENT", 1)
+    monkeypatch.setattr("gossipsim.world.memory_budget.MAX_MEMORY_PERCENT", 1)
     before = resource.getrlimit(resource.RLIMIT_DATA)
     model = {"class": "gossipsim.models.MLP", "params": {"hidden": [dim]}}
     (line,) = place.refused(config(DIGITS, model))

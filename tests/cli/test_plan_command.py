@@ -10,7 +10,7 @@ import pytest
 from torch import nn
 
 import gossipsim
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.experiments.execution import estimates
 from gossipsim.experiments.execution.estimates import compute_cost_key
 from tests.cli.conftest import Workplace

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import gossipsim as gs
-from gossipsim.experiments.execution.torchrun import _describe_node_functions, list_differences
+from gossipsim.experiments.execution.same_runs import _describe_node_functions, list_differences
 from gossipsim.spec.config import plan
 from gossipsim.spec.given import constant_to_spec
 from tests.helpers import config, spec

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from gossipsim.spec.config import plan
-from gossipsim.testing.verification.papers import HEADINGS, Page, list_default_papers, list_papers
+from gossipsim.testing.verification.paper_page import HEADINGS, Page
+from gossipsim.testing.verification.papers import list_default_papers, list_papers
 from tests.cli.conftest import Workplace
 
 ROOT = Path(__file__).parents[2]

@@ -5,7 +5,7 @@ import pytest
 import gossipsim as gs
 from gossipsim.experiments.builder.notes import describe_monitoring
 from gossipsim.experiments.builder.probe import probe
-from gossipsim.experiments.execution.estimates import forecast_run
+from gossipsim.experiments.execution.forecast import forecast_run
 from gossipsim.spec.config import plan
 from tests.helpers import FULL_BATCHES, SGD, config, spec
 from tests.trainers.runs import fit

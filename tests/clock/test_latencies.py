@@ -9,8 +9,8 @@ import torch
 from gossipsim.experiments.builder.facts import read_samples
 from gossipsim.experiments.builder.probe import probe
 from gossipsim.experiments.builder.trial_rounds import build_trial_config
-from gossipsim.experiments.execution.estimates import forecast_run
-from gossipsim.integrations.own_loop.replay import Wires
+from gossipsim.experiments.execution.forecast import forecast_run
+from gossipsim.integrations.own_loop.thread_ranks import Wires
 from gossipsim.nodes import Nodes
 from gossipsim.spec.config import plan
 from tests.clock.cases import list_cases

@@ -14,7 +14,7 @@ import torch
 import gossipsim
 from gossipsim import testing
 from gossipsim.compression import QSGD
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import Personal
 from gossipsim.spec.config import plan

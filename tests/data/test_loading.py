@@ -17,7 +17,7 @@ from gossipsim.data.columns import OnDemand
 from gossipsim.data.in_memory import to_tensor_dataset
 from gossipsim.tasks import DatasetTask
 from gossipsim.utils import limits as process_limits
-from gossipsim.world import processes
+from gossipsim.world import memory_budget
 
 
 class Made(Dataset[Any]):
@@ -75,7 +75,7 @@ def test_ranks_share_half_of_the_limit_of_a_cgroup(
 @pytest.mark.parametrize("kind", [resource.RLIMIT_DATA, resource.RLIMIT_AS])
 def test_inputs_take_half_of_the_room_under_a_limit(kind: int, monkeypatch: pytest.MonkeyPatch) -> None:
     limits = {kind: 10**6 + 2 * SIZE}
-    monkeypatch.setattr(processes, "_read_usage", lambda name: 10**6)
+    monkeypatch.setattr(memory_budget, "_read_usage", lambda name: 10**6)
     monkeypatch.setattr(resource, "getrlimit", lambda name: (limits.get(name, resource.RLIM_INFINITY),) * 2)
     assert is_held(FIXED)
     limits[kind] -= 1
@@ -86,9 +86,9 @@ def test_limit_of_the_checks_counts_only_if_the_allocation_fails(monkeypatch: py
     def refuse(*_: object, **__: object) -> None:
         raise RuntimeError("can't allocate memory")
 
-    budget = processes.measure_memory_budget()
-    with processes.limit_memory():
-        assert processes.measure_memory_budget() == pytest.approx(budget, rel=0.01)
+    budget = memory_budget.measure_memory_budget()
+    with memory_budget.limit_memory():
+        assert memory_budget.measure_memory_budget() == pytest.approx(budget, rel=0.01)
     allocate = torch.empty_strided
     monkeypatch.setattr(torch, "empty_strided", lambda size, *a, **k: (refuse if size[1:] else allocate)(size, *a, **k))
     inputs, targets = to_tensor_dataset(FIXED).tensors

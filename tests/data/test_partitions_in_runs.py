@@ -8,7 +8,7 @@ import torch
 
 import gossipsim
 from gossipsim import testing
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.spec.config import plan
 from tests.subjects import experiment
 

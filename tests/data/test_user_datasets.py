@@ -14,7 +14,7 @@ from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, Te
 import gossipsim
 from gossipsim.data.in_memory import to_tensor_dataset
 from gossipsim.data.partition import class_histogram
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.spec.config import plan
 from gossipsim.tasks import DigitsSupervisedTask
 from tests import helpers

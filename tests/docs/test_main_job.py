@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import gossipsim as gs
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from gossipsim.testing.rounds import states
 from tests import warm
 from tests.docs.blocks import MODULES, ROOT, blocks

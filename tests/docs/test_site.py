@@ -19,7 +19,8 @@ from gossipsim import testing
 from gossipsim.mixing import Inbox, Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec.config import experiment_schema
-from gossipsim.spec.config.schema import build_params_schema, list_builtin_parts
+from gossipsim.spec.config.builtin_parts import list_builtin_parts
+from gossipsim.spec.config.params_schema import build_params_schema
 from tests.architecture.public_names import list_documented_members
 from tests.docs.conftest import ROOT
 

@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 from gossipsim import testing
 from gossipsim.engines.accumulation import join_outputs
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.nodes import Nodes
 from gossipsim.spec.config import plan
 from gossipsim.tasks.classification import Classification

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from gossipsim import testing
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.nodes import Nodes
 from gossipsim.spec.config import plan
 from gossipsim.world import World

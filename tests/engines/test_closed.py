@@ -19,7 +19,7 @@ from gossipsim.data.problem import Problem
 from gossipsim.data.sparse import SparseDataset, SparseRows
 from gossipsim.engines.closed import LinearProblem
 from gossipsim.engines.plans import Request, find_linear_problem
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.models import Vector
 from gossipsim.nodes import Nodes
 from gossipsim.spec.config import plan

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import gossipsim
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.nodes import Nodes
 from gossipsim.spec.config import plan
 from gossipsim.world import World

@@ -11,7 +11,7 @@ from torch import nn
 
 from gossipsim import testing
 from gossipsim.engines.support import Unstackable
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.nodes import Nodes
 from gossipsim.spec.config import plan
 from gossipsim.world import World

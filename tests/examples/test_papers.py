@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 
 import gossipsim as gs
 from gossipsim import testing
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from tests.examples import recursions
 from tests.examples.papers import ASYNCHRONOUS, CLIENTS, METHODS, Method
 from tests.examples.recursions import N

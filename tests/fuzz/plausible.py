@@ -7,7 +7,7 @@ import random
 import types
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
-from gossipsim.spec.config.schema import BuiltinPart, list_builtin_parts
+from gossipsim.spec.config.builtin_parts import BuiltinPart, list_builtin_parts
 from gossipsim.spec.signature import read_accepted_params
 from tests.fuzz.pieces import NUMBERS, STRINGS
 

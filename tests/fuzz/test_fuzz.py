@@ -76,7 +76,7 @@ def corpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Corpus]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     monkeypatch.setattr("gossipsim.experiments.builder.preflight.clear_caches", lambda: None)
-    monkeypatch.setattr("gossipsim.tasks.images._check_server", _out_of_reach)
+    monkeypatch.setattr("gossipsim.tasks.downloads._check_server", _out_of_reach)
     monkeypatch.setattr("huggingface_hub.hf_hub_download", lambda *_, **__: _out_of_reach("the hub"))
     monkeypatch.setattr(vision, "_load_idx_arrays", functools.cache(vision._load_idx_arrays))
     limits = resource.getrlimit(resource.RLIMIT_DATA)

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from gossipsim.experiments.builder.trial_rounds import build_nodes, start_trial_rounds
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from gossipsim.testing.verification.theory import build_subject, list_builtin_strategies
 from tests.helpers import FULL_BATCHES, config, spec
 

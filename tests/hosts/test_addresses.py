@@ -10,9 +10,9 @@ from torch.distributed import HashStore
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import DynamicRendezvousHandler
 from torch.distributed.run import parse_args
 
-from gossipsim.experiments.execution.torchrun import Disk, warn_about_other_disks
+from gossipsim.experiments.execution.rank_disks import Disk, warn_about_other_disks
 from gossipsim.utils import addresses
-from gossipsim.world import agent, process_group
+from gossipsim.world import agent, loopback
 
 TWO_CARDS = {"eth0": ["192.168.0.5"], "eth1": ["10.0.0.1", "fe80::1%eth1"]}
 
@@ -122,8 +122,8 @@ def test_machines_follow_in_the_numeric_order_of_their_addresses(install, monkey
 @pytest.mark.parametrize(("address", "raised"), [("127.0.1.1", ValueError), ("10.0.0.2", RuntimeError)])
 def test_only_a_loopback_address_gets_the_remedy(monkeypatch, address, raised):
     monkeypatch.setenv("GROUP_WORLD_SIZE", "2")
-    monkeypatch.setattr(process_group, "POLL_SECONDS", 0.01)
-    with pytest.raises(raised, match=address), process_group.explain_loopback(HashStore()):
+    monkeypatch.setattr(loopback, "POLL_SECONDS", 0.01)
+    with pytest.raises(raised, match=address), loopback.explain_loopback(HashStore()):
         raise RuntimeError(f"Gloo connectFullMesh failed: Connection refused, remote=[{address}]:13730$1")
 
 

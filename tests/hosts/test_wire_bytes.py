@@ -16,7 +16,7 @@ import torch
 
 import gossipsim
 from gossipsim import compression, strategies
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.experiments.execution.executor import simulate_run
 from gossipsim.results.files import read_jsonl
 from gossipsim.spec.config import RunSpec, plan

@@ -12,10 +12,10 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim import testing
-from gossipsim.experiments.execution.estimates import forecast_run
+from gossipsim.experiments.execution.forecast import forecast_run
 from gossipsim.network.spectrum import as_matrix
 from gossipsim.spec.config import plan
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from tests import warm
 from tests.helpers import DIGITS, config, spec
 from tests.laws.grids import check_layout, fingerprints

@@ -9,7 +9,7 @@ from torch import nn
 
 from gossipsim import testing
 from gossipsim.strategies import Scaffnew
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from tests.subjects import experiment
 
 

@@ -14,7 +14,7 @@ from torch import nn
 import gossipsim as gs
 from gossipsim.optim.constraints import L2
 from gossipsim.strategies import DecentLaM, DmSGD, QGDSGDm
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from gossipsim.testing.reference_loop import plain_loop
 from gossipsim.testing.rounds import trajectory
 from tests.helpers import spec

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import torch
 
-from gossipsim.integrations.own_loop.replay import Turns, Wires, _Group, _Transport
+from gossipsim.integrations.own_loop.thread_ranks import Turns, Wires, _Group, _Transport
 from gossipsim.world import World
 from gossipsim.world.timeout import ProgressWatch
 

@@ -6,7 +6,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.spec.config import plan
 from tests.helpers import SGD
 

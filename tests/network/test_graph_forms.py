@@ -10,7 +10,7 @@ from scipy import sparse
 from scipy.io import mmwrite
 
 from gossipsim.spec.config.plan import plan_algorithm
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from gossipsim.testing.rounds import states
 from gossipsim.trainers.algorithm.building import build_network
 from tests.helpers import FULL_BATCHES, config, spec

@@ -119,7 +119,7 @@ def test_plot_writes_an_image(arguments, wide, tmp_path):
 def test_oversized_graph_reports_memory_error(monkeypatch, is_counted):
     if not is_counted:  # as with the user's own generator
         monkeypatch.setattr("gossipsim.network.generators.estimate_edges", lambda *_: 0)
-    monkeypatch.setattr("gossipsim.world.processes.MAX_MEMORY_PERCENT", 1)
+    monkeypatch.setattr("gossipsim.world.memory_budget.MAX_MEMORY_PERCENT", 1)
     outcome = call("complete", "-n", 7000)
     assert outcome.exit_code == 2
     assert "MemoryError: needs more memory than is free" in outcome.output

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from gossipsim.experiments.builder.models import load_initial
+from gossipsim.experiments.builder.initial_weights import load_initial
 from gossipsim.nodes.personal import select_personal
 from gossipsim.optim.roles import assign_roles
 

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from gossipsim import testing
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from tests.helpers import FULL_BATCHES, config, spec
 
 N, LR, STEPS = 7, 0.05, 6

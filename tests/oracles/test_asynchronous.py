@@ -15,7 +15,7 @@ import pytest
 import torch
 from scipy import sparse
 
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.mixing import Mix
 from gossipsim.network import Links
 from gossipsim.nodes import Nodes

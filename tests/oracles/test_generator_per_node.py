@@ -17,7 +17,7 @@ from torch import Tensor
 
 from gossipsim import testing
 from gossipsim.data.batches import Batches
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.models import CNN
 from gossipsim.spec.config import plan
 from gossipsim.utils.streams import generator, global_stream

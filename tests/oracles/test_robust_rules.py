@@ -16,7 +16,7 @@ from gossipsim.experiments.builder.preflight import preflight
 from gossipsim.mixing.robust import RobustRule, compute_geometric_median, compute_trimmed_mean, mix_nearest_neighbors
 from gossipsim.network import InnerProductManipulation, Neighborhood
 from gossipsim.spec.config import plan
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from tests.helpers import config, spec
 from tests.oracles.attacks import BAD, HONEST, LR, STEPS, TOP_2, C, attacked, final, method, small
 

@@ -18,7 +18,7 @@ from gossipsim.experiments.builder.probe import probe
 from gossipsim.experiments.execution.estimates import Estimator
 from gossipsim.network import Schedule
 from gossipsim.spec.config import ConfigError, plan
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from gossipsim.testing.rounds import states
 from gossipsim.utils.streams import draws
 from tests.helpers import spec

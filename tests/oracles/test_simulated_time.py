@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from gossipsim import testing
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.spec.config import plan
 from tests.helpers import config, spec
 

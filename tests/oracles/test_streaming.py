@@ -113,7 +113,7 @@ def test_one_fragment_without_a_delay_is_diloco(over: str) -> None:
         spec("StreamingDiLoCo", local_steps=3, fragments=1, delay=0, alpha=0.0, over=over),
     ):
         config = experiment("logistic task, Adam", nodes=4, dtype="float64") | {"strategy": strategy}
-        rows.append(testing.rounds.trajectory(testing.laws.parts_of(config), 5)[-1])
+        rows.append(testing.rounds.trajectory(testing.first_run.parts_of(config), 5)[-1])
     assert np.abs(rows[0] - rows[1]).max() <= 1e-14
 
 

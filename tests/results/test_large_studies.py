@@ -10,8 +10,8 @@ import pytest
 import torch
 
 import gossipsim as gs
-from gossipsim.experiments.execution.experiment import copy_work
 from gossipsim.experiments.execution.stored_work import Work
+from gossipsim.experiments.execution.work_copies import copy_work
 from gossipsim.results import ChangedResult, cells, files, run_record
 from gossipsim.results.files import find_changed_files, write_manifest
 from gossipsim.results.report.curves import thin_indices

@@ -9,8 +9,8 @@ import torch
 from matplotlib.figure import Figure
 
 import gossipsim as gs
+from gossipsim.experiments.execution.convergence_warnings import warn_about_negative_errors
 from gossipsim.experiments.execution.progress import format_main_metric
-from gossipsim.experiments.execution.warnings import warn_about_negative_errors
 from gossipsim.results.contest import Ranking
 from tests.results.in_memory import make_results, make_run
 from tests.results.rankings import FLOAT64, make_decay, raise_optimum, read_headline

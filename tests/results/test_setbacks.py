@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipsim.experiments.execution.warnings import warn_about_setbacks
+from gossipsim.experiments.execution.convergence_warnings import warn_about_setbacks
 from gossipsim.results import Results, Run
 
 

@@ -13,13 +13,9 @@ import pytest
 from typer.testing import CliRunner
 
 from gossipsim.cli import app
-from gossipsim.spec.config.schema import (
-    DOCUMENTS,
-    KIND_NAMES,
-    build_document_schema,
-    build_params_schema,
-    list_builtin_parts,
-)
+from gossipsim.spec.config.builtin_parts import list_builtin_parts
+from gossipsim.spec.config.params_schema import build_params_schema
+from gossipsim.spec.config.schema import DOCUMENTS, KIND_NAMES, build_document_schema
 from gossipsim.spec.signature import read_accepted_params
 
 ROOT = Path(__file__).parents[2]

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from gossipsim.experiments.builder import inputs
+from gossipsim.experiments.builder import start_digests
 from tests.helpers import FULL_BATCHES, config
 from tests.stored.own_study import X, Y, interrupt, read_records, steps_from, train
 from tests.stored.records import read_files
@@ -131,10 +131,10 @@ class Scaled(nn.Linear):
     ("platform", "error", "checkpoint"), [("other", 2e-7, 4), ("other", 1e-2, 0), ("first", 2e-7, 0)]
 )
 def test_only_on_another_processor_may_initial_weights_differ_by_rounding(platform, error, checkpoint, monkeypatch):
-    monkeypatch.setattr(inputs, "digest_platform", lambda: "first")
+    monkeypatch.setattr(start_digests, "digest_platform", lambda: "first")
     monkeypatch.setenv("ERROR", "0")
     interrupt(after=5, model=Scaled)
-    monkeypatch.setattr(inputs, "digest_platform", lambda: platform)
+    monkeypatch.setattr(start_digests, "digest_platform", lambda: platform)
     monkeypatch.setenv("ERROR", str(error))
     assert train(model=Scaled, resume=True)[1] == steps_from(checkpoint)
 

@@ -14,9 +14,9 @@ from gossipsim.network import Links, LogNormal, PerEdge, PerNode
 from gossipsim.optim.constraints import L1, L2
 from gossipsim.spec import given
 from gossipsim.spec.build import build
+from gossipsim.spec.config.builtin_parts import list_builtin_parts
 from gossipsim.spec.config.json_source import to_json
 from gossipsim.spec.config.runs import finalize_spec
-from gossipsim.spec.config.schema import list_builtin_parts
 from gossipsim.spec.introspection.identity import have_same_identity
 from gossipsim.spec.kinds import KINDS
 from gossipsim.spec.locate import locate

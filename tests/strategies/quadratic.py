@@ -4,7 +4,7 @@ from functools import cache
 
 import numpy as np
 
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from tests.helpers import FULL_BATCHES, config, spec
 
 CENTERS = 100 + 3 * np.random.default_rng(0).normal(size=(5, 8))

@@ -6,7 +6,7 @@ from functools import cache
 
 import numpy as np
 
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from gossipsim.testing.rounds import states
 from tests.helpers import FULL_BATCHES, config, spec
 

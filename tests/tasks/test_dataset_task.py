@@ -18,7 +18,7 @@ from torch.utils.data import TensorDataset
 import gossipsim
 from gossipsim import testing
 from gossipsim.data import in_memory
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.spec.config import ConfigError, plan
 from gossipsim.tasks import DatasetTask
 from gossipsim.tasks.outputs import move_classes_last

@@ -19,7 +19,7 @@ from gossipsim.tasks import (
     FashionMNISTSupervisedTask,
     MissingDataError,
     MNISTSupervisedTask,
-    images,
+    downloads,
 )
 from tests import warm
 from tests.utils.files.idx_files import write_idx
@@ -144,7 +144,9 @@ def test_damaged_files_are_rejected(tmp_path):
 
 
 def test_missing_data_is_one_line_that_names_the_folder_and_the_alternative(tmp_path, monkeypatch):
-    monkeypatch.setattr(images, "_check_server", lambda server: (_ for _ in ()).throw(ConnectionError("no\nnetwork")))
+    monkeypatch.setattr(
+        downloads, "_check_server", lambda server: (_ for _ in ()).throw(ConnectionError("no\nnetwork"))
+    )
     with pytest.raises(MissingDataError) as caught:
         MNISTSupervisedTask(str(tmp_path / "nowhere"))
     message = str(caught.value)
@@ -154,8 +156,8 @@ def test_missing_data_is_one_line_that_names_the_folder_and_the_alternative(tmp_
 
 
 def test_unresponsive_server_times_out_within_seconds(tmp_path, monkeypatch):
-    monkeypatch.setattr(images, "_SERVER_TIMEOUT", 0.2)
-    monkeypatch.setattr(images.urllib.request, "urlopen", lambda *args, **kwargs: time.sleep(30))
+    monkeypatch.setattr(downloads, "_SERVER_TIMEOUT", 0.2)
+    monkeypatch.setattr(downloads.urllib.request, "urlopen", lambda *args, **kwargs: time.sleep(30))
     start = time.monotonic()
     with pytest.raises(MissingDataError, match="does not respond"):
         MNISTSupervisedTask(str(tmp_path))
@@ -163,7 +165,7 @@ def test_unresponsive_server_times_out_within_seconds(tmp_path, monkeypatch):
 
 
 def test_interrupted_download_starts_clean(tmp_path, monkeypatch):
-    monkeypatch.setattr(images, "_check_server", lambda server: None)
+    monkeypatch.setattr(downloads, "_check_server", lambda server: None)
 
     def interrupt(folder):
         (folder / "data").write_text("wh")
@@ -174,13 +176,13 @@ def test_interrupted_download_starts_clean(tmp_path, monkeypatch):
             (folder / "data").write_text("whole")
 
     with pytest.raises(KeyboardInterrupt):
-        images.ensure_dataset("Set", tmp_path, lambda folder: False, interrupt, "")
-    images.ensure_dataset("Set", tmp_path, lambda folder: False, fetch, "")
+        downloads.ensure_dataset("Set", tmp_path, lambda folder: False, interrupt, "")
+    downloads.ensure_dataset("Set", tmp_path, lambda folder: False, fetch, "")
     assert (tmp_path / "data").read_text() == "whole"
 
 
 def test_download_is_atomic_and_runs_once(tmp_path, monkeypatch):
-    monkeypatch.setattr(images, "_check_server", lambda server: None)
+    monkeypatch.setattr(downloads, "_check_server", lambda server: None)
     calls = []
 
     def fetch(folder):
@@ -189,7 +191,7 @@ def test_download_is_atomic_and_runs_once(tmp_path, monkeypatch):
         (folder / "set" / "data").write_text("x")
 
     for _ in range(2):
-        images.ensure_dataset("Set", tmp_path, lambda f: (f / "set" / "data").is_file(), fetch, "https://localhost")
+        downloads.ensure_dataset("Set", tmp_path, lambda f: (f / "set" / "data").is_file(), fetch, "https://localhost")
     assert len(calls) == 1
     assert not calls[0].exists()
 
@@ -199,14 +201,14 @@ def test_waiting_processes_do_not_retry_a_failed_download(tmp_path):
     script = (
         "import sys, time\n"
         "from pathlib import Path\n"
-        "from gossipsim.tasks import images\n"
+        "from gossipsim.tasks import downloads\n"
         "def fetch(folder):\n"
         "    print('tried'); time.sleep(3); raise OSError('broken')\n"
-        "images._check_server = lambda server: None\n"
+        "downloads._check_server = lambda server: None\n"
         "print('ready', flush=True); sys.stdin.readline()\n"
         "try:\n"
-        "    images.ensure_dataset('Set', Path(sys.argv[1]), lambda f: False, lambda f: fetch(f), '')\n"
-        "except images.MissingDataError as error:\n"
+        "    downloads.ensure_dataset('Set', Path(sys.argv[1]), lambda f: False, lambda f: fetch(f), '')\n"
+        "except downloads.MissingDataError as error:\n"
         "    print(error)\n"
     ).replace("print('tried')", "(Path(sys.argv[1]) / 'tries').open('a').write('x')")
     jobs = [

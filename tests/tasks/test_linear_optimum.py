@@ -8,7 +8,7 @@ from gossipsim.data import Dirichlet
 from gossipsim.data.sparse import SparseRows
 from gossipsim.models import MLP, LogisticRegression, Vector
 from gossipsim.optim.constraints import L1, L2
-from gossipsim.tasks import LogisticTask, TableTask, linear_problem
+from gossipsim.tasks import LogisticTask, TableTask, linear_optimum, linear_problem
 from gossipsim.tasks import table as table_module
 from gossipsim.tasks.linear_problem import Objective
 from gossipsim.utils.streams import generator
@@ -156,13 +156,13 @@ def test_search_for_a_missing_optimum_gives_up_early(monkeypatch):
     problem = linear_problem.EmpiricalRisk(
         Objective("logistic"), features, targets, torch.full((2000,), 1 / 2000).double(), 0.0
     )
-    monkeypatch.setattr(linear_problem, "_MAX_DOUBTFUL_PRODUCTS", 20)  # without a limit, this search takes over 200
+    monkeypatch.setattr(linear_optimum, "_MAX_DOUBTFUL_PRODUCTS", 20)  # without a limit, this search takes over 200
     products = []
     transpose = linear_problem.EmpiricalRisk.apply_transpose
     monkeypatch.setattr(
         linear_problem.EmpiricalRisk, "apply_transpose", lambda *args: products.append(1) or transpose(*args)
     )
-    assert linear_problem.find_optimum(problem) is None
+    assert linear_optimum.find_optimum(problem) is None
     assert len(products) < 80
 
 

@@ -9,7 +9,7 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, random_split
 
 import gossipsim as gs
 from gossipsim.data.sources import Source
-from gossipsim.tasks.sets import check_augmented_sets, check_class_numbers
+from gossipsim.tasks.set_checks import check_augmented_sets, check_class_numbers
 from gossipsim.world.hosting import Hosting
 
 KINDS = ["ash", "birch", "cedar"]

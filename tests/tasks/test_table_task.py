@@ -13,7 +13,7 @@ from gossipsim import testing
 from gossipsim.data import ByGroup
 from gossipsim.data.sparse import SparseDataset
 from gossipsim.models import MLP, LogisticRegression, Vector
-from gossipsim.spec.config.runs import hash_input_files
+from gossipsim.spec.config.input_files import hash_input_files
 from gossipsim.tasks import TableTask
 from tests.docs.blocks import blocks
 from tests.helpers import config, spec

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.results.files import read_json, read_jsonl
 from gossipsim.spec.config import plan
 from gossipsim.trainers.active_run import ActiveRun

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.nn import functional
 
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.spec.config import plan
 from gossipsim.trainers.early_stopping import ToleranceStopper
 from tests.helpers import DIGITS, SGD, config, spec

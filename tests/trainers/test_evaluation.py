@@ -12,7 +12,7 @@ from torch import nn
 
 import gossipsim
 from gossipsim import testing
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.results.metrics import MAX_LOCAL_EVAL_NODES

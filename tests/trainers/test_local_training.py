@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 import gossipsim
 from gossipsim import testing
 from gossipsim.data.batches import Batches
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.models import Vector
 from gossipsim.nodes import Nodes
 from gossipsim.results import Run

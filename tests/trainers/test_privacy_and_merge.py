@@ -16,7 +16,7 @@ from gossipsim.engines.privacy import import_accountant
 from gossipsim.engines.private_loop import PrivateLoopEngine
 from gossipsim.experiments.builder.preflight import preflight
 from gossipsim.spec.config import ConfigError, plan
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from gossipsim.utils.streams import generator
 from tests.helpers import DIGITS, FULL_BATCHES, config, spec
 

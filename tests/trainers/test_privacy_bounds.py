@@ -19,7 +19,7 @@ from gossipsim.engines.private_loop import PrivateLoopEngine
 from gossipsim.experiments.builder.preflight import preflight
 from gossipsim.mixing import Mix
 from gossipsim.spec.config import ConfigError, plan
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from gossipsim.testing.rounds import states
 from gossipsim.utils.streams import generator
 from tests.helpers import config, spec

@@ -13,7 +13,7 @@ from torch.nn import functional
 
 import gossipsim
 from gossipsim import testing
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.models import MLP, LoRA
 from gossipsim.nodes import Nodes
 from gossipsim.spec.config import plan

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import gossipsim
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.results import Run
 from gossipsim.spec.config import plan
 from gossipsim.tasks import QuadraticTask

@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 import gossipsim
 from gossipsim import testing
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.nodes import Nodes
 from gossipsim.spec.config import plan
 from gossipsim.trainers import metrics

@@ -13,9 +13,9 @@ import torch
 
 import gossipsim as gs
 from gossipsim.trainers import checkpointing
-from gossipsim.world import PeerLost, World, collectives, group_transport
+from gossipsim.world import PeerLost, World, byte_transfer, group_transport
 from gossipsim.world.collectives import BackgroundExchange
-from gossipsim.world.group_transport import HEAD_BYTES, ReceivesAhead
+from gossipsim.world.receives_ahead import HEAD_BYTES, ReceivesAhead
 from tests.helpers import DIGITS, config, spec
 from tests.world.ranks import on_gloo
 
@@ -197,11 +197,11 @@ def test_message_leaves_before_its_receiver_asks():
 
 @pytest.mark.slow
 def test_slow_collection_outlasts_the_timeout(monkeypatch):
-    monkeypatch.setattr(collectives, "PIECE_BYTES", 2)
+    monkeypatch.setattr(byte_transfer, "PIECE_BYTES", 2)
 
     def collect(transport):
         received = []
-        for piece in collectives.collect_bytes(transport, [np.full(40, transport.rank, np.uint8)], [40] * 3):
+        for piece in byte_transfer.collect_bytes(transport, [np.full(40, transport.rank, np.uint8)], [40] * 3):
             time.sleep(0.15)
             received += piece.tolist()
         transport.close()
@@ -211,13 +211,13 @@ def test_slow_collection_outlasts_the_timeout(monkeypatch):
 
 
 def test_pieces_return_to_their_ranks(monkeypatch):
-    monkeypatch.setattr(collectives, "PIECE_BYTES", 2)
+    monkeypatch.setattr(byte_transfer, "PIECE_BYTES", 2)
     sizes = [3, 0, 15, 4]
 
     def collect_and_distribute(transport):
         own = np.arange(sizes[transport.rank], dtype=np.uint8) + transport.rank
-        collected = list(collectives.collect_bytes(transport, [own], sizes))
-        return collectives.distribute_bytes(transport, collected, sizes).tolist() == own.tolist()
+        collected = list(byte_transfer.collect_bytes(transport, [own], sizes))
+        return byte_transfer.distribute_bytes(transport, collected, sizes).tolist() == own.tolist()
 
     assert on_gloo(4, collect_and_distribute) == [True] * 4
 

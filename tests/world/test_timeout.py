@@ -13,7 +13,7 @@ import torch.distributed as dist
 from gossipsim.integrations.own_loop.team import choose_timeout
 from gossipsim.utils.progress import note_progress
 from gossipsim.utils.torch_private import read_group_timeout
-from gossipsim.world import PeerLost, group_transport, timeout
+from gossipsim.world import PeerLost, gloo_waits, group_transport, timeout
 from gossipsim.world.job_store import watch_progress
 from tests.world.ranks import on_gloo, on_ranks
 
@@ -108,8 +108,8 @@ def test_peer_that_freezes_within_a_message_is_found(monkeypatch):
 @pytest.mark.parametrize("has_left", [True, False])
 def test_wait_that_gloo_does_not_end_probes_its_connection(monkeypatch, has_left):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    monkeypatch.setattr(group_transport, "TICK_SECONDS", 0.01)
-    monkeypatch.setattr(group_transport, "PROBE_SECONDS", 0.01)
+    monkeypatch.setattr(gloo_waits, "TICK_SECONDS", 0.01)
+    monkeypatch.setattr(gloo_waits, "PROBE_SECONDS", 0.01)
     arrived = threading.Event()
     works = [(SimpleNamespace(wait=lambda _: arrived.wait(30 if has_left else 0.1)), 1)]
 
@@ -130,7 +130,7 @@ def test_wait_that_gloo_does_not_end_probes_its_connection(monkeypatch, has_left
 def test_pieces_of_a_long_message_count_as_progress(monkeypatch):
     notes = []
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    monkeypatch.setattr(group_transport, "note_progress", lambda: notes.append(threading.current_thread()))
+    monkeypatch.setattr(gloo_waits, "note_progress", lambda: notes.append(threading.current_thread()))
     row = torch.rand(500_000)
 
     def broadcast(transport):

@@ -25,7 +25,7 @@ from gossipsim.cli.bench.jobs import (
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved, time_calls
 from gossipsim.cli.bench.networks import CIFAR, RESNET20, PlainLoop
 from gossipsim.cli.bench.one_node import CONTEXT, GPT, MOMENTUM
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.mixing import Mix
 from gossipsim.world import Transport, World
 from gossipsim.world.gpus import deterministic_mode, list_gpus, read_synced_clock

@@ -22,7 +22,7 @@ from torch.utils.data import TensorDataset
 
 from gossipsim.cli.bench.measuring import Action, Interleaved
 from gossipsim.data.sparse import SparseDataset
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.mixing.kernel import compile_kernels
 from gossipsim.spec.config import plan
 from gossipsim.tasks.closed_form import ClosedForm

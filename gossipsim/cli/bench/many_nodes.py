@@ -25,7 +25,7 @@ from gossipsim.cli.bench.jobs import (
     time_on_ranks,
 )
 from gossipsim.cli.bench.measuring import Action, Figure, Figures, Interleaved, time_calls
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 
 PROCESSES = 2
 AUTO_ENGINE_GOAL = 0.97

@@ -13,7 +13,7 @@ from gossipsim.cli.bench.jobs import CNN, MLP, build_parts, make_images_spec, ma
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved
 from gossipsim.cli.bench.one_node import MOMENTUM, Training
 from gossipsim.data.augment import Augmentation
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.utils.torch_private import has_native_bf16
 
 MNIST, CIFAR = (1, 28, 28), (3, 32, 32)

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from gossipsim.cli.bench.jobs import CNN, MLP, build_parts, make_images_spec, time_cpu
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved, time_calls
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.spec.locate import locate
 
 BATCH, MOMENTUM = 64, 0.9

@@ -12,7 +12,7 @@ from torch.func import functional_call, grad, vmap
 
 from gossipsim.cli.bench import jobs
 from gossipsim.cli.bench.measuring import Action, Figure, Figures, Interleaved, compare_rows, time_calls, time_wall
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.models import MLP
 from gossipsim.optim import StochasticFrankWolfe
 from gossipsim.optim.constraints import L1, L2, Linf, NuclearBall

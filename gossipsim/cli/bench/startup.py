@@ -17,7 +17,7 @@ from statistics import median
 
 from gossipsim.cli.bench.jobs import MLP, VECTOR, Workers, build_parts, make_images_spec, train_with_clocks
 from gossipsim.cli.bench.measuring import Figure, Figures
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.mixing.kernel import compile_kernels
 from gossipsim.world.processes import single_thread_mode
 from gossipsim.world.transport import Transport

@@ -12,7 +12,7 @@ import torch
 from gossipsim.cli.bench.measuring import Figure, Figures, quiet_folder, time_calls
 from gossipsim.experiments.launch import run
 from gossipsim.results import Run
-from gossipsim.tasks.images import MissingDataError
+from gossipsim.tasks.downloads import MissingDataError
 
 NODES = 8
 BATCH_SIZE = 64

@@ -15,7 +15,7 @@ from gossipsim import models, tasks
 from gossipsim.api.training import train
 from gossipsim.cli.bench.jobs import Residual
 from gossipsim.cli.bench.measuring import Figure, Figures, quiet_folder
-from gossipsim.tasks.images import MissingDataError
+from gossipsim.tasks.downloads import MissingDataError
 
 LEARNING_RATE = 0.05
 SGD = {"class": "torch.optim.SGD", "params": {"lr": LEARNING_RATE}}

@@ -183,7 +183,8 @@ def _reproduce_papers(
     """Reproduces papers one after the other and prints the comparison. Returns whether no claim failed."""
     from gossipsim.results.report.provenance import format_count
     from gossipsim.testing.verification.claims import FAIL
-    from gossipsim.testing.verification.papers import Page, build_comparison_table, reproductions_to_json
+    from gossipsim.testing.verification.findings import build_comparison_table, reproductions_to_json
+    from gossipsim.testing.verification.paper_page import Page
 
     console = make_console(quiet=as_json)
     page = None if output is None else Page(output)

@@ -400,7 +400,7 @@ def slurm(
         parameters: dict[str, Any] = {"timeout_min": _parse_minutes(time), "cpus_per_task": cpus, "name": "gossipsim"}
     if partition is not None:
         parameters["slurm_partition"] = partition
-    from gossipsim.experiments.execution.layout import warn_about_threads
+    from gossipsim.experiments.execution.core_messages import warn_about_threads
     from gossipsim.experiments.execution.local import LocalExecutor, count_required_gpus
     from gossipsim.experiments.execution.slurm import Cluster, check_cluster, submit_runs
     from gossipsim.experiments.execution.stage import make_stage

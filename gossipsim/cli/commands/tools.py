@@ -77,7 +77,7 @@ def topology(
     from gossipsim.spec.build import BuildError
     from gossipsim.spec.locate import LocateError
     from gossipsim.utils.text import format_error_line
-    from gossipsim.world.processes import limit_memory
+    from gossipsim.world.memory_budget import limit_memory
 
     try:
         with limit_memory():

@@ -5,9 +5,11 @@ Checking a plan
     probe             builds the objects of a run, and tries them
     facts             what the probe has found, and these objects
     defaults          those that depend on the built parts
-    checks            errors, and the settings that the table of rules reads
+    checks            errors
+    used_settings     the settings that the table of rules reads
     warnings          warnings
-    view_checks       `rank_by`, `figures` and `within`
+    view_checks       `rank_by`, and the records that views need
+    figure_checks     `figures` and `within`
     cache             what the runs of an experiment share
 
 Trials of single settings
@@ -34,10 +36,13 @@ Models
     model_factory     the model, the optimizer and the scheduler of a node
     model_source      calls the user's class or function
     models            builds and tries a model
+    initial_weights   loads its initial weights
     trained           the trained model of a stored run
+    export            writes it in the format of its library
 
 Building a run
     build             its frozen components
+    parts             a flat view of these components
     node_config       the settings of its nodes
     optimum           the optimum of its problem
     summary           its description
@@ -45,9 +50,11 @@ Building a run
 Rounds outside of a run
     trial_rounds      with real gradients
     rehearsal         without gradients, for traffic and simulated time
+    meta_tensors      quick shapes for its tensors without values
     budget            turns a budget into steps
     notes             lines of the header
 
 For a later resume
     inputs            the record of a run's inputs
+    start_digests     the digests of its samples and initial model
 """

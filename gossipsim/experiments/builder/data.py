@@ -1,4 +1,7 @@
-"""The data of a run: the shards of its nodes, and the tensors that they read."""
+"""The data of a run: the shards of its nodes, and the tensors that they read.
+
+:func:`split_task` divides the training samples of a task among the nodes, and returns them as :class:`RunData`.
+"""
 
 from __future__ import annotations
 
@@ -196,9 +199,6 @@ def needs_groups(partition: Any) -> bool:
 def are_homogeneous(partition: Any, task: Task) -> bool:
     """Whether the shards have the same distribution. The task tells if it defines them."""
     return bool(Problem(task).homogeneous if partition is None else getattr(partition, "homogeneous", False))
-
-
-# Splits the training samples of a task among the nodes.
 
 
 def split_task(run: RunSpec, task: Task) -> RunData:

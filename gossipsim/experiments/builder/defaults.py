@@ -17,7 +17,7 @@ from gossipsim.network import Links
 from gossipsim.optim import scion
 from gossipsim.results.cells import read_local_nodes
 from gossipsim.spec.config import Issue, Plan, RunSpec
-from gossipsim.spec.config.expansion import DEFAULT_LR
+from gossipsim.spec.config.auto_momentum import DEFAULT_LR
 from gossipsim.spec.config.models import DEFAULT_STRATEGY
 from gossipsim.spec.config.names import format_spec
 from gossipsim.spec.config.origins import config_error, config_errors_at

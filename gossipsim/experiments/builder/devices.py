@@ -27,7 +27,8 @@ from gossipsim.spec.objects.replicas import forget_original, replace_references,
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.purity import may_call_loss
 from gossipsim.world.failure import add_device_remedy
-from gossipsim.world.gpus import choose_rank_device, list_gpus
+from gossipsim.world.gpus import list_gpus
+from gossipsim.world.rank_devices import choose_rank_device
 
 
 def find_other_device(run: RunSpec, errors: Iterable[Issue]) -> torch.device | None:

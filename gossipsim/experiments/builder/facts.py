@@ -169,9 +169,6 @@ class Facts:
     settings: frozenset[Setting]
 
 
-# The objects of a run, as `probe` builds them.
-
-
 @dataclass(frozen=True)
 class RunObjects:
     """The objects that the specs of a run describe. Trainer and algorithm are new; the data is shared with other runs.

@@ -1,4 +1,9 @@
-"""Builds the model, the optimizer and the scheduler of a node, and adapts the task to the model."""
+"""Builds the model, the optimizer and the scheduler of a node, and adapts the task to the model.
+
+If the samples are dicts that are held as tensors, the model may take further entries, or the labels. Held tensors are a
+shortcut, which leaves out the labels and uses the default loss. It is taken only if a trial shows that the model's own
+loss is the same.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +20,7 @@ from torch import Tensor, nn
 from gossipsim.data.problem import Problem
 from gossipsim.experiments.builder.cache import BUDGET, FACT_BYTES, cached, select_specs
 from gossipsim.experiments.builder.devices import fit_on_device, move_loss
+from gossipsim.experiments.builder.initial_weights import load_initial
 from gossipsim.experiments.builder.inspection import (
     adapt_uint8_inputs,
     check_loss,
@@ -29,7 +35,6 @@ from gossipsim.experiments.builder.models import (
     default_dtype,
     find_loss_path,
     get_device,
-    load_initial,
     pick_trial_samples,
     prepare_model,
 )
@@ -254,12 +259,6 @@ def _build_scheduler(spec: Spec, optimizer: torch.optim.Optimizer, model: nn.Mod
             raise
         message = f"{type(optimizer).__name__} has no momentum to cycle; give the schedule cycle_momentum=False"
         raise BuildError(error.path, message) from error
-
-
-# What a model gets from held samples that are dicts: which further entries, and whether the labels.
-#
-# Held tensors are a shortcut, which leaves out the labels and uses the default loss. It is taken only if a trial shows
-# that the model's own loss is the same.
 
 
 def add_entries(

@@ -3,6 +3,8 @@
 Checks, trials and nodes all need models, and the user's function may load a large file each time. It is called twice to
 inspect it. If that shows that a copy of its model equals a new one, it is called once more for each further state of
 the random generators, and all other models are copies.
+
+`_read_state` collects what decides whether a copy equals a new model.
 """
 
 from __future__ import annotations
@@ -167,9 +169,6 @@ def _read_traits(model: nn.Module) -> ModelTraits:
         origins=tuple(list_origins(model)),
         has_frozen_bfloat16=bool(find_frozen_bfloat16(model)),
     )
-
-
-# Whether a copy equals a new model
 
 
 class _State(NamedTuple):

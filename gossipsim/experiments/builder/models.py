@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import math
-import zipfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, cast
@@ -19,7 +18,6 @@ from gossipsim.data.problem import Problem
 from gossipsim.data.samples import READ_BATCH_SIZE
 from gossipsim.data.splits import Batch
 from gossipsim.engines.reading import cast_tensor
-from gossipsim.models.lora import find_base_names
 from gossipsim.models.observed_entries import list_observed_entries
 from gossipsim.models.precision import find_frozen_bfloat16, register_casts
 from gossipsim.spec.build import BuildError, Spec, build_optimizer
@@ -32,12 +30,10 @@ from gossipsim.tasks.outputs import IGNORE_INDEX, explain_target_shape, find_cla
 from gossipsim.tasks.purity import may_call_loss
 from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers.components import cast_samples
-from gossipsim.utils.files.paths import require_file
-from gossipsim.utils.sharing import has_adapters
 from gossipsim.utils.sparse_pattern import Pattern
 from gossipsim.utils.spelling import spell_entry
 from gossipsim.utils.text import format_error_line
-from gossipsim.utils.torch_private import convert_tensors, strip_compiled
+from gossipsim.utils.torch_private import convert_tensors
 from gossipsim.utils.trials import TRIAL_ERRORS, trial_mode
 
 CPU = torch.device("cpu")
@@ -61,6 +57,21 @@ def build_model_optimizer(spec: Spec, model: nn.Module) -> torch.optim.Optimizer
     if not inspect.isclass(locate(spec["class"])):
         _check_parameters(optimizer, model)
     return optimizer
+
+
+def build_decay_groups(model: nn.Module) -> list[dict[str, Any]]:
+    """Parameter groups without weight decay for embeddings, normalization layers and biases.
+
+    >>> [len(group["params"]) for group in build_decay_groups(nn.Sequential(nn.Embedding(9, 4), nn.Linear(4, 2)))]
+    [1, 2]
+    """
+    embeddings = {id(module.weight) for module in model.modules() if isinstance(module, nn.Embedding)}
+    decaying: list[nn.Parameter] = []
+    others: list[nn.Parameter] = []
+    for p in model.parameters():
+        (decaying if p.dim() > 1 and id(p) not in embeddings else others).append(p)
+    groups: list[dict[str, Any]] = [{"params": decaying}, {"params": others, "weight_decay": 0.0}]
+    return [group for group in groups if group["params"]]
 
 
 def _check_parameters(optimizer: Any, model: nn.Module) -> None:
@@ -343,95 +354,3 @@ def _format_numbering_hint(targets: Values, classes: int, output: object) -> str
     return (
         f"; the targets go from {low} to {high}, and {classes} classes are numbered from 0 to {classes - 1}: {remedy}"
     )
-
-
-# Parameter groups that apply weight decay to some parameters only.
-
-
-def build_decay_groups(model: nn.Module) -> list[dict[str, Any]]:
-    """Parameter groups without weight decay for embeddings, normalization layers and biases.
-
-    >>> [len(group["params"]) for group in build_decay_groups(nn.Sequential(nn.Embedding(9, 4), nn.Linear(4, 2)))]
-    [1, 2]
-    """
-    embeddings = {id(module.weight) for module in model.modules() if isinstance(module, nn.Embedding)}
-    decaying: list[nn.Parameter] = []
-    others: list[nn.Parameter] = []
-    for p in model.parameters():
-        (decaying if p.dim() > 1 and id(p) not in embeddings else others).append(p)
-    groups: list[dict[str, Any]] = [{"params": decaying}, {"params": others, "weight_decay": 0.0}]
-    return [group for group in groups if group["params"]]
-
-
-# Initial weights of a model, from a file or from another model.
-
-STATE_DICT_KEYS = ("state_dict", "model_state_dict", "model")
-"""Usual keys of the weights in a training checkpoint."""
-
-
-def load_initial(model: nn.Module, initial: str | nn.Module) -> list[str]:
-    """Copies weights into a model, and returns the names of those that it has no use for.
-
-    A model with adapters also takes the weights of its base. Its trained modules keep their values if none fit.
-
-    Raises:
-        ValueError: The file is unreadable, or a weight is missing or has another shape.
-    """
-    source = initial if isinstance(initial, str) else type(initial).__name__
-    weights = read_weights(initial) if isinstance(initial, str) else initial.state_dict()
-    model_state = model.state_dict(keep_vars=True)
-    names, optional = {name: name for name in model_state}, set[str]()
-    if has_adapters(model) and not (model_state.keys() - find_base_names(model).keys()) & weights.keys():
-        names = find_base_names(model)
-        trained = {names.get(name) for name, p in model.named_parameters() if p.requires_grad}
-        optional = {name for name in names if names[name] in trained}  # peft also keeps a frozen original
-    if source.lower().endswith(".safetensors"):
-        optional |= set(list_unexportable(model_state)) - weights.keys()
-    spellings = {strip_compiled(name): name for name in weights}  # either side may be compiled
-    names = {name: spellings.get(strip_compiled(source_name), source_name) for name, source_name in names.items()}
-    matched = {name: weights[source_name] for name, source_name in names.items() if source_name in weights}
-    for name in [name for name, value in matched.items() if _get_shape(value) != _get_shape(model_state[name])]:
-        if name not in optional:
-            shapes = f"{_get_shape(matched[name])} in {source}, but {_get_shape(model_state[name])} in the model"
-            raise ValueError(f"{names[name]} has the shape {shapes}")
-        del matched[name]
-    loaded = {id(model_state[name]) for name in matched}  # files have tied weights only once
-    unused = sorted(weights.keys() - {names[name] for name in matched})
-    if missing := [names[name] for name in names if id(model_state[name]) not in loaded and name not in optional]:
-        hint = f"; it has {abbreviate_names(unused)}" if unused else ""
-        raise ValueError(f"{source} does not have {abbreviate_names(missing)} of the model{hint}")
-    model.load_state_dict(matched, strict=False)
-    return unused
-
-
-def list_unexportable(state: Mapping[str, object]) -> list[str]:
-    """The entries of a state dict that safetensors cannot hold: sparse tensors, and extra state of other types."""
-    return [name for name, value in state.items() if not isinstance(value, Tensor) or value.layout != torch.strided]
-
-
-def read_weights(path: str) -> Mapping[str, Any]:
-    """The state dict in a file of safetensors or of `torch.save`. No code in the file is run.
-
-    Raises:
-        ValueError: The file is missing or has other contents.
-    """
-    from safetensors.torch import load_file
-
-    file = require_file(path)
-    problem = f"{path} is not a file of weights; write it with torch.save(model.state_dict(), ...) or safetensors"
-    try:
-        if file.suffix.lower() == ".safetensors":
-            return load_file(file)
-        content = torch.load(file, map_location="cpu", weights_only=True, mmap=zipfile.is_zipfile(file))
-    except PermissionError, MemoryError:
-        raise
-    except Exception as error:  # damaged files raise many kinds
-        raise ValueError(problem) from error
-    for weights in (*(content.get(key) for key in STATE_DICT_KEYS), content) if isinstance(content, Mapping) else ():
-        if isinstance(weights, Mapping) and any(isinstance(value, Tensor) for value in weights.values()):
-            return weights
-    raise ValueError(problem)
-
-
-def _get_shape(value: object) -> tuple[int, ...]:
-    return tuple(getattr(value, "shape", ()))

@@ -209,11 +209,11 @@ def _count_remote_messages(algorithm: Algorithm, ranks: int) -> int:
     return len(set(zip(senders[is_remote], rank_of[receivers[is_remote]], strict=True)))
 
 
-# The random parts that are the same for all seeds of an experiment, so that error bars do not cover their draw.
-
-
 def list_shared_draws(run: RunSpec, algorithm: Algorithm) -> Iterator[str]:
-    """Such as "graph (RandomMatching)" or "task (LassoTask)"."""
+    """The random parts that are the same for all seeds of an experiment, so that error bars do not cover their draw.
+
+    Examples are "graph (RandomMatching)" and "task (LassoTask)".
+    """
     sections = run.resolved()
     parts = sections | sections["network"]
     del parts["network"]

@@ -35,6 +35,7 @@ from gossipsim.experiments.builder.defaults import (
     show_chosen_strategies,
 )
 from gossipsim.experiments.builder.facts import Facts, RunObjects
+from gossipsim.experiments.builder.figure_checks import expand_figures, expand_within, find_figure_errors
 from gossipsim.experiments.builder.inspection import find_label_unit, has_user_code, link_run_objects
 from gossipsim.experiments.builder.model_source import find_model_source
 from gossipsim.experiments.builder.notes import describe_monitoring, list_link_notes, list_shared_draws
@@ -54,9 +55,6 @@ from gossipsim.experiments.builder.trials import run_seed_trials, run_trials, tr
 from gossipsim.experiments.builder.view_checks import (
     check_rank_by,
     declare_target,
-    expand_figures,
-    expand_within,
-    find_figure_errors,
     request_all_evaluations,
     request_metrics,
     warn_missing_gap,
@@ -74,7 +72,8 @@ from gossipsim.trainers.options import get_threads
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.trials import trial_mode
 from gossipsim.world.forks import can_fork_with_threads
-from gossipsim.world.processes import limit_memory, single_thread_mode
+from gossipsim.world.memory_budget import limit_memory
+from gossipsim.world.processes import single_thread_mode
 
 
 class CheckedPlan(NamedTuple):

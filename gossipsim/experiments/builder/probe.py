@@ -2,6 +2,8 @@
 
 No backward pass is run, because this process could not fork its ranks after one. Facts that several runs share are
 found once.
+
+`_probe` shows the order: first the data, and then the model with its optimizer.
 """
 
 from __future__ import annotations
@@ -25,7 +27,6 @@ from gossipsim.engines.fast.frank_wolfe import warn_edited_step
 from gossipsim.engines.layout import RowLayout
 from gossipsim.experiments.builder.budget import draft_run, fit_to_budget
 from gossipsim.experiments.builder.cache import BUDGET, FACT_BYTES, cached, select_specs
-from gossipsim.experiments.builder.checks import list_settings, list_shard_settings
 from gossipsim.experiments.builder.data import RunData, are_homogeneous, split_task
 from gossipsim.experiments.builder.devices import explain_device_errors, find_other_device
 from gossipsim.experiments.builder.facts import (
@@ -56,6 +57,7 @@ from gossipsim.experiments.builder.schedules import (
     warn_replaced_rate,
 )
 from gossipsim.experiments.builder.tasks import get_hosting, get_loader_order, load_task, to_optimum
+from gossipsim.experiments.builder.used_settings import list_settings, list_shard_settings
 from gossipsim.experiments.builder.warnings import MAX_SPECTRUM_NODES
 from gossipsim.models.variable import NodeVariable
 from gossipsim.network import Network
@@ -75,7 +77,7 @@ from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
 from gossipsim.tasks.purity import may_call_loss, seems_to_draw_outside_torch
-from gossipsim.tasks.sets import check_augmented_sets
+from gossipsim.tasks.set_checks import check_augmented_sets
 from gossipsim.tasks.text import LanguageModeling, TextTask
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.algorithm import Algorithm, build_algorithm
@@ -297,9 +299,6 @@ def _choose_watched_metric(
     return f"local_{metric}_mean" if is_personal and trainer.local_eval else metric
 
 
-# The data
-
-
 def _probe_task(run: RunSpec, models: ModelFactory) -> TaskFacts:
     key = [select_specs(run, "model", "trainer", "metrics"), str(models.device)]
     return cached("task facts", key, partial(_inspect_task, run, models.task))
@@ -394,9 +393,6 @@ def _probe_shards(data: RunData) -> ShardFacts:
         are_drawn=data.partition is not None,
         are_remote=data.hosting.rows is not None,
     )
-
-
-# The model and its optimizer
 
 
 def _probe_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData) -> ModelFacts:

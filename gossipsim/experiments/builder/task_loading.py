@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Any
 
 from gossipsim.experiments.builder.data import split_task
-from gossipsim.experiments.builder.inputs import digest_sets
 from gossipsim.experiments.builder.inspection import has_user_code
+from gossipsim.experiments.builder.start_digests import digest_sets
 from gossipsim.experiments.builder.tasks import get_hosting, load_task, task_key
 from gossipsim.spec.config import ConfigError, RunSpec
 from gossipsim.spec.config.origins import config_error, config_errors_at, locate_errors

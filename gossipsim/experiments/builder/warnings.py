@@ -11,9 +11,9 @@ import numpy as np
 
 from gossipsim.engines.emulation import EMULATED, describe_emulated_step, list_emulated_types
 from gossipsim.experiments.builder.cache import FACT_BYTES, cached
-from gossipsim.experiments.builder.checks import list_written_settings
 from gossipsim.experiments.builder.facts import Facts
 from gossipsim.experiments.builder.schedules import ScheduleTrace
+from gossipsim.experiments.builder.used_settings import list_written_settings
 from gossipsim.network import Network
 from gossipsim.results.metrics import get_base_metric, get_node_prefix
 from gossipsim.spec.config import Issue, RunSpec

@@ -18,11 +18,11 @@ from typing import Any, NamedTuple
 
 from gossipsim.experiments.builder.inputs import list_changed_values
 from gossipsim.experiments.builder.probe import depends_on_length, probe
+from gossipsim.experiments.execution.stored_metrics import explain_missing_records
 from gossipsim.experiments.execution.stored_work import (
     EARLIER_REVISION,
     StoredWork,
     explain_mismatch,
-    explain_missing_records,
     get_length,
     trajectory,
 )

@@ -8,6 +8,8 @@
 
 The first action that applies is taken. Other experiments are searched only with `resume`. Commands, scripts, torchrun
 and Slurm all call :func:`decide`, which writes nothing.
+
+:func:`prepare_runs` acts on the decisions before any run is trained, and tells the user their reasons.
 """
 
 from __future__ import annotations
@@ -37,6 +39,9 @@ from gossipsim.utils.spelling import spell_option
 
 Action = Literal["keep", "copy", "resume", "extend", "train"]
 Refused = Literal["shorter run", "other experiment"]
+
+MAX_LISTED = 10
+"""Maximum number of runs or variables that are listed one by one."""
 
 
 @dataclass(frozen=True)
@@ -133,13 +138,6 @@ def list_pending(decisions: Sequence[Decision]) -> list[RunEntry]:
     """The runs to execute, in order."""
     ordered = sorted(decisions, key=lambda decision: decision.turn)
     return [decision.entry for decision in ordered if decision.action not in ("keep", "copy")]
-
-
-# Acts on the decisions about runs before any is trained, and tells the user their reasons.
-
-
-MAX_LISTED = 10
-"""Maximum number of runs or variables that are listed one by one."""
 
 
 def prepare_runs(

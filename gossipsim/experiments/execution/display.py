@@ -5,17 +5,13 @@ Also prints warnings and failures.
 
 from __future__ import annotations
 
-import bdb
-import builtins
-import os
 import re
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
-from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +43,7 @@ from gossipsim.experiments.execution.progress.table import (
     list_title_forms,
     outline_run,
 )
+from gossipsim.experiments.execution.prompts import intercept_prompts
 from gossipsim.experiments.execution.run_entry import RunEntry
 from gossipsim.experiments.execution.terminal import print_plain
 from gossipsim.results import Results
@@ -361,32 +358,3 @@ def warn_undefined_metrics(results: Results) -> list[str]:
 
 def _estimate_work(entry: RunEntry) -> Work:
     return Work.of(entry.run.labels, {"trainer": entry.run.trainer, "network": entry.run.network})
-
-
-# Detects `breakpoint()` and `input()`, so that progress bars can be removed before they use the terminal.
-#
-# Debuggers are detected by their base class. A wrapper of `sys.breakpointhook` would make them stop in its own frame.
-# Later breakpoints only reset the first debugger.
-
-_PROMPTS = ((bdb.Bdb, "__init__"), (bdb.Bdb, "reset"), (builtins, "input"))
-
-
-@contextmanager
-def intercept_prompts(on_prompt: Callable[[], None]) -> Iterator[None]:
-    """In this context, calls `on_prompt` before each prompt of this process, but not of its forks."""
-    process = os.getpid()
-
-    def wrap_prompt(prompt: Callable[..., Any]) -> Callable[..., Any]:
-        @wraps(prompt)
-        def wrapper(*args: Any, **kwargs: Any) -> Any:
-            if os.getpid() == process:
-                on_prompt()
-            return prompt(*args, **kwargs)
-
-        return wrapper
-
-    with ExitStack() as restore:
-        for owner, name in _PROMPTS:
-            restore.callback(setattr, owner, name, getattr(owner, name))
-            setattr(owner, name, wrap_prompt(getattr(owner, name)))
-        yield

@@ -8,9 +8,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol, cast
 
-from gossipsim.experiments.builder.build import Parts, build_components
+from gossipsim.experiments.builder.build import build_components
 from gossipsim.experiments.builder.devices import explain_memory_errors
 from gossipsim.experiments.builder.inputs import record_changes, write_inputs
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.experiments.execution.continuation import continue_from
 from gossipsim.experiments.execution.faults import inject_faults
 from gossipsim.experiments.execution.run_entry import RunEntry

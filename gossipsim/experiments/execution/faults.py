@@ -2,6 +2,13 @@
 
 They are requested by the key `faults` of an experiment or by GOSSIPSIM_FAULTS, and happen in every run of it. They do
 not influence results: a run that resumes after a fault ends with the same bytes as one without.
+
+A wrapper around the strategy triggers them in its rounds, so nothing else in a run knows of faults.
+
+Each fault is recorded in the run's faults.jsonl before it happens, so that it does not happen again when the run is
+resumed. Faults of files use Python's audit events for opening and renaming (`sys.addaudithook`), where an
+exception prevents the operation. Files that are already open are redirected to Linux's /dev/full, which cannot be
+synchronized; so calls of ``os.fsync`` are reported to the hooks, too.
 """
 
 from __future__ import annotations
@@ -25,13 +32,6 @@ from unittest import mock
 from gossipsim.nodes import Nodes
 from gossipsim.spec.config.faults import Fault
 from gossipsim.utils.launchers import is_under_torchrun
-
-# A strategy whose rounds trigger faults at given steps. Nothing else in a run knows of faults.
-#
-# Each fault is recorded in the run's faults.jsonl before it happens, so that it does not happen again when the run is
-# resumed. Faults of files use Python's audit events for opening and renaming (`sys.addaudithook`), where an
-# exception prevents the operation. Files that are already open are redirected to Linux's /dev/full, which cannot be
-# synchronized; so calls of ``os.fsync`` are reported to the hooks, too.
 
 LEDGER = "faults.jsonl"
 """File in a run's directory with the faults that have happened, in order."""

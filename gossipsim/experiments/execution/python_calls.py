@@ -1,4 +1,8 @@
-"""What all calls from Python share: the checks of their options, and errors in the caller's terms."""
+"""What all calls from Python share: the checks of their options, and errors in the caller's terms.
+
+Python callers know arguments and `None`, but neither flags nor JSON. :func:`render_for_python` words errors and
+warnings for them.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,29 @@ from gossipsim.utils.user_code import find_user_exception, format_user_frames, s
 
 if TYPE_CHECKING:
     from gossipsim.spec.config import Issue
+
+_OBJECT_AS_SUBJECT = re.compile(re.escape(GIVEN) + r"\w+: ")
+_OBJECT = re.compile(re.escape(GIVEN) + r"(\w+)_[0-9a-f]{12}")
+"""The class paths that stand for the caller's Python objects."""
+
+Arguments = Mapping[str, str]
+"""Dotted path in a run -> the argument that sets it. "" stands for the argument that has the name of the next key."""
+
+ARGUMENTS: Arguments = {
+    "task": "train",
+    "task.params": "",
+    "optimizer.schedule": "schedule",
+    "optimizer.schedule.every": "schedule_every",
+    "network": "",
+    "network.weights": "mixing",
+    "trainer": "",
+    "trainer.params": "",
+}
+"""The arguments of :func:`gossipsim.train`. Paths that are not listed, such as "strategy", have their own name."""
+
+_IMPLIED_CLASSES = ("gossipsim.tasks.DatasetTask", "gossipsim.tasks.FunctionTask", DEFAULT_TRAINER)
+_MATRIX = re.compile(r"gossipsim\.spec\.config\.graphs\.convert_weights\S*")
+"""Class paths that a call writes into its configuration, and that the caller does not know."""
 
 
 def convert_containers[T](arguments: T) -> T:
@@ -148,11 +175,6 @@ def hide_own_frames[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     return call
 
 
-_OBJECT_AS_SUBJECT = re.compile(re.escape(GIVEN) + r"\w+: ")
-_OBJECT = re.compile(re.escape(GIVEN) + r"(\w+)_[0-9a-f]{12}")
-"""The class paths that stand for the caller's Python objects."""
-
-
 def render_in_python(issue: Issue) -> Issue:
     """An issue with the caller's names for objects and overrides."""
     from gossipsim.spec.config.origins import OVERRIDE_FLAG
@@ -163,29 +185,6 @@ def render_in_python(issue: Issue) -> Issue:
         dotted = origin.source.removeprefix(OVERRIDE_FLAG)
         origin = replace(origin, source=dotted if dotted == "workflow" else f'overrides["{dotted}"]')
     return replace(issue, message=message, origin=origin)
-
-
-# Renders errors and warnings for Python callers, who know arguments and `None`, but neither flags nor JSON.
-
-
-Arguments = Mapping[str, str]
-"""Dotted path in a run -> the argument that sets it. "" stands for the argument that has the name of the next key."""
-
-ARGUMENTS: Arguments = {
-    "task": "train",
-    "task.params": "",
-    "optimizer.schedule": "schedule",
-    "optimizer.schedule.every": "schedule_every",
-    "network": "",
-    "network.weights": "mixing",
-    "trainer": "",
-    "trainer.params": "",
-}
-"""The arguments of :func:`gossipsim.train`. Paths that are not listed, such as "strategy", have their own name."""
-
-_IMPLIED_CLASSES = ("gossipsim.tasks.DatasetTask", "gossipsim.tasks.FunctionTask", DEFAULT_TRAINER)
-_MATRIX = re.compile(r"gossipsim\.spec\.config\.graphs\.convert_weights\S*")
-"""Class paths that a call writes into its configuration, and that the caller does not know."""
 
 
 def _spell_argument(dotted: str) -> str:

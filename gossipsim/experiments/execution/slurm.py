@@ -26,12 +26,12 @@ from typing import TYPE_CHECKING, Any
 from rich.console import Console
 
 from gossipsim.experiments.builder.inputs import note_inputs
+from gossipsim.experiments.execution.core_messages import IdleCores
 from gossipsim.experiments.execution.decisions import list_pending
 from gossipsim.experiments.execution.display import Display
 from gossipsim.experiments.execution.executor import ObserverGroup
 from gossipsim.experiments.execution.experiment import Experiment
 from gossipsim.experiments.execution.header import print_shared_labels
-from gossipsim.experiments.execution.layout import IdleCores
 from gossipsim.experiments.execution.local import LocalExecutor
 from gossipsim.experiments.execution.progress.snapshot import read_criteria
 from gossipsim.experiments.execution.run_entry import RunEntry

@@ -17,6 +17,7 @@ from gossipsim.experiments.builder.tasks import task_key
 from gossipsim.experiments.execution.choice import choose_experiment, follow_restart, list_experiments
 from gossipsim.experiments.execution.code_folder import store_code
 from gossipsim.experiments.execution.compiling import compile_on_second_core
+from gossipsim.experiments.execution.core_messages import IdleCores
 from gossipsim.experiments.execution.decisions import (
     Decision,
     describe_stored_work,
@@ -38,7 +39,7 @@ from gossipsim.experiments.execution.executor import (
 from gossipsim.experiments.execution.experiment import Experiment, create_experiment
 from gossipsim.experiments.execution.header import Header
 from gossipsim.experiments.execution.jobs import Job
-from gossipsim.experiments.execution.layout import IdleCores, choose_layout
+from gossipsim.experiments.execution.layout import choose_layout
 from gossipsim.experiments.execution.local import LocalExecutor
 from gossipsim.experiments.execution.long_runs import LongRunExecutor
 from gossipsim.experiments.execution.options import Options
@@ -46,22 +47,20 @@ from gossipsim.experiments.execution.parallel_calls import may_add_processes, ma
 from gossipsim.experiments.execution.post_mortem import PostMortem
 from gossipsim.experiments.execution.progress.snapshot import read_criteria
 from gossipsim.experiments.execution.rank_by import require_rank_by
+from gossipsim.experiments.execution.rank_disks import (
+    Disk,
+    describe_first_machine,
+    gather_disks,
+    warn_about_other_disks,
+)
 from gossipsim.experiments.execution.run_entry import RunEntry
-from gossipsim.experiments.execution.stored_work import StoredWork, warn_about_stored_metrics
+from gossipsim.experiments.execution.shared_results import share_results
+from gossipsim.experiments.execution.stored_metrics import warn_about_stored_metrics
+from gossipsim.experiments.execution.stored_work import StoredWork
 from gossipsim.experiments.execution.study import WorkAhead, plan_next_stage
 from gossipsim.experiments.execution.summary import print_results_table
 from gossipsim.experiments.execution.terminal import describe_restart, print_plain
-from gossipsim.experiments.execution.torchrun import (
-    Disk,
-    TorchrunExecutor,
-    announce_runs,
-    describe_first_machine,
-    follow_rank_0,
-    gather_disks,
-    join_ranks,
-    share_results,
-    warn_about_other_disks,
-)
+from gossipsim.experiments.execution.torchrun import TorchrunExecutor, announce_runs, follow_rank_0, join_ranks
 from gossipsim.experiments.execution.trackers import Tracking
 from gossipsim.experiments.execution.warnings import WarningReporter
 from gossipsim.results import CannotWrite, Results, load

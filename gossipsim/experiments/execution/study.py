@@ -180,17 +180,11 @@ def list_next_numbers(inner: float, outer: float) -> list[float]:
     return [number for number in numbers if number != outer and (number != 0 or exact == 0)]  # rounding adds nothing
 
 
-# Gives idle cores the next runs of a study, while the last runs of a stage are still in progress.
-#
-# A method's next runs follow from its own results alone. The study therefore gets the same runs as stage by stage.
-
-
 class WorkAhead:
-    """The plan of a stage, which grows while the stage runs.
+    """Gives idle cores the next runs of a study, while the last runs of a stage are still in progress.
 
-    Args:
-        decide: Writes the description of an experiment, and returns the decisions on its runs.
-        warn: Reports warnings.
+    It holds the plan of the stage, which grows while the stage runs. A method's next runs follow from its own results
+    alone. The study therefore gets the same runs as stage by stage.
     """
 
     def __init__(

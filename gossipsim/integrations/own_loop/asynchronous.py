@@ -51,8 +51,6 @@ class AsynchronousMember(Member):
         self._has_warned = False
         super().__init__(setup, team, plain_step, trace)
 
-    # The shared budget
-
     def read_common_step(self) -> int:
         steps = self._setup.algorithm.steps
         if steps is None:
@@ -96,8 +94,6 @@ class AsynchronousMember(Member):
             return False
         self._granted_step = self.rounds.nodes.step
         return True
-
-    # Pauses
 
     def vote_to_stop(self) -> bool:
         """The ranks have no common step, so each one waits for the others as soon as it knows of a signal."""
@@ -151,8 +147,6 @@ class AsynchronousMember(Member):
             text = f"{fastest}, and {slowest}, so the data of fast ranks count more; {remedy}"
             warn_caller([WarningText("node-weighting", text)])
 
-    # Checkpoints
-
     def state_dict(self) -> dict[str, Tree]:
         """This rank's state, directly after a pause."""
         traffic = self._swaps.traffic
@@ -178,8 +172,6 @@ class AsynchronousMember(Member):
         self._steps_before_grant = sum(steps)
         self._loaded_states += 1
         self._granted_step = None
-
-    # Ending
 
     def _recover(self, error: PeerLost | None) -> NoReturn:
         """Disconnects at once. A rank that only stopped answering would let its neighbors wait for the timeout."""

@@ -16,9 +16,17 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gossipsim.experiments.arguments import RING, CompressionLike, MixingLike, StrategyLike, TopologyLike
+from gossipsim.experiments.argument_types import CompressionLike, MixingLike, StrategyLike, TopologyLike
+from gossipsim.experiments.arguments import RING
 from gossipsim.experiments.execution.python_calls import convert_containers, read_ignored_warnings
 from gossipsim.integrations.own_loop import model_hooks
+from gossipsim.integrations.own_loop.agreement import (
+    check_agreement,
+    contradicts,
+    describe_settings,
+    drop_caches,
+    find_differences,
+)
 from gossipsim.integrations.own_loop.asynchronous import AsynchronousMember
 from gossipsim.integrations.own_loop.driver import Driver
 from gossipsim.integrations.own_loop.elastic_team import JobFinished, StoreLost
@@ -27,17 +35,8 @@ from gossipsim.integrations.own_loop.optimizers import list_members, refresh_wra
 from gossipsim.integrations.own_loop.parameters import UserParameters
 from gossipsim.integrations.own_loop.placement import Placement, is_ddp
 from gossipsim.integrations.own_loop.replay import REPLAYED_RANK
-from gossipsim.integrations.own_loop.rounds import STATE_FORMAT, pack_state, unpack_state
-from gossipsim.integrations.own_loop.settings import (
-    Settings,
-    Setup,
-    build_setup,
-    check_agreement,
-    contradicts,
-    describe_settings,
-    drop_caches,
-    find_differences,
-)
+from gossipsim.integrations.own_loop.saved_state import STATE_FORMAT, pack_state, unpack_state
+from gossipsim.integrations.own_loop.settings import Settings, Setup, build_setup
 from gossipsim.integrations.own_loop.steps import StepHooks, require_unhooked
 from gossipsim.integrations.own_loop.team import AsynchronousTeam, Team
 from gossipsim.integrations.own_loop.trace import Trace, TraceWriter

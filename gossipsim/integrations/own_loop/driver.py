@@ -213,8 +213,6 @@ class Driver:
             self._member.rounds.engine.bind(None)
         self._is_prepared = False
 
-    # The hooks of the model
-
     def _before_forward(self, module: nn.Module) -> None:
         note_progress()  # other ranks may be waiting for an evaluation
         model = self._parameters.model
@@ -252,8 +250,6 @@ class Driver:
             is_overwritten = self._find_changed_share() > 0.5
             loads.watch(None if is_overwritten else self._member.rounds.engine.read_model())
         loads.count_load(module)
-
-    # The hooks of the optimizers
 
     @defer_handlers()
     def take_step(self, step: UserStep) -> Any:
@@ -303,8 +299,6 @@ class Driver:
                     "training mode, or within one compiled graph; call wants_gradient() before you compute the loss"
                 )
         return is_prepared
-
-    # Steps that go past the strategy
 
     def report_bypass(self, optimizer: Optimizer) -> None:
         """Raises RuntimeError for a step that the strategy has not seen. Warns if that cannot change the result."""

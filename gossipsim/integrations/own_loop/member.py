@@ -15,6 +15,7 @@ from torch import Tensor
 
 from gossipsim.engines.layout import restore_buffers
 from gossipsim.engines.optimizer_state import optimizer_to_tree
+from gossipsim.integrations.own_loop.copying import copy_model, copy_optimizer, hide_optimizer_state, load_optimizer
 from gossipsim.integrations.own_loop.elastic_team import ElasticTeam, JobFinished, StoreLost
 from gossipsim.integrations.own_loop.engine import UserStep
 from gossipsim.integrations.own_loop.rounds import UNRESUMABLE, Rounds
@@ -23,13 +24,7 @@ from gossipsim.integrations.own_loop.stop_vote import Reason, StopVote
 from gossipsim.integrations.own_loop.swaps import Swaps
 from gossipsim.integrations.own_loop.team import Progress, Team
 from gossipsim.integrations.own_loop.trace import Trace, compute_checksum
-from gossipsim.integrations.own_loop.untrained import (
-    UntrainedState,
-    copy_model,
-    copy_optimizer,
-    hide_optimizer_state,
-    load_optimizer,
-)
+from gossipsim.integrations.own_loop.untrained import UntrainedState
 from gossipsim.mixing import Traffic
 from gossipsim.network.survivors import SurvivingNetwork
 from gossipsim.nodes.personal import put_columns, take_columns
@@ -45,6 +40,9 @@ from gossipsim.world.timeout import name_ranks
 
 MAX_POLL_SECONDS = 0.02
 
+_CLOSES_AFTER_LOAD = 2
+"""Sent in place of `is_closing` by a rank that has loaded weights since its last step."""
+
 
 class Call(IntEnum):
     """The reason for which a rank waits for all others."""
@@ -57,10 +55,6 @@ class Call(IntEnum):
     KEEP = 5  # it has loaded the weights that it had, and restarts if others do
     WANTS_GRADIENT = 6  # the ranks have used up their shared budget of steps
     SHOULD_STOP = 7  # with max_age, it knows that a rank has had a signal
-
-
-_CLOSES_AFTER_LOAD = 2
-"""Sent in place of `is_closing` by a rank that has loaded weights since its last step."""
 
 
 class _OthersContinue(Exception):
@@ -158,6 +152,10 @@ class LoadWatch:
 
 class Member:
     """One rank of the user's job. Creating it is collective.
+
+    Besides advancing the rounds, it follows weights that the script has loaded (`_follow_loaded_weights`), waits for
+    all ranks in collective calls (`_wait_for_members`), and starts again among other members after a failure
+    (`_recover`).
 
     Args:
         plain_step: Steps the optimizers with their own methods.
@@ -424,8 +422,6 @@ class Member:
             self._progress = Progress(self._progress.position - 1, self._progress.joins)
             raise step.error
 
-    # Loaded weights
-
     def _follow_loaded_weights(self) -> None:
         """Starts the strategy again if the ranks have loaded weights, since its state refers to the former ones.
 
@@ -469,8 +465,6 @@ class Member:
         self._replace_rounds(rounds.nodes.step, rounds.mix.round)
         self.rounds.mix.traffic.messages += traffic.messages
         self.rounds.mix.traffic.bytes_sent += traffic.bytes_sent
-
-    # Waiting for all ranks
 
     def _wait_for_members(self) -> list[int]:
         """Follows the member that is furthest ahead, until all wait at the same point. Returns their calls."""
@@ -578,8 +572,6 @@ class Member:
         message = torch.tensor([int(n) for n in numbers], device="cpu")
         gathered: list[list[int]] = self.team.control.gather(message).tolist()
         return gathered
-
-    # Starting, and starting again among other members
 
     def _recover(self, error: PeerLost | None) -> MeanModel | None:
         """Connects the ranks that are alive, and starts the strategy again. Raises the error if that is not allowed.

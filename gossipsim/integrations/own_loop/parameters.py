@@ -107,8 +107,6 @@ class UserParameters:
         """A value for each parameter that changes with operations in place, except those on its `data`."""
         return list_versions(self.trainable)
 
-    # The stand-ins
-
     def exclude_from_gossip(self, positions: Collection[int]) -> None:
         """Keeps the present values of some parameters on this node: exchanges no longer write to them."""
         for index in positions:
@@ -146,8 +144,6 @@ class UserParameters:
         """Frees the whole parameters that FSDP keeps after a forward pass. They would not follow their shards."""
         for module in self._sharded_modules:
             module.reshard()
-
-    # Gradients
 
     def list_gradients(self) -> list[Tensor | None]:
         """This rank's part of each gradient."""

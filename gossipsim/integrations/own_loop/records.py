@@ -38,9 +38,10 @@ from gossipsim.results.report import write_readme
 from gossipsim.results.run_record import REVISION, RunRecord
 from gossipsim.spec.caller import preserve_process
 from gossipsim.spec.config import Origins, Plan, RunSpec
+from gossipsim.spec.config.input_files import hash_input_files
 from gossipsim.spec.config.json_source import JsonSource
 from gossipsim.spec.config.origins import DICT_SOURCE, Anchor
-from gossipsim.spec.config.runs import finalize_spec, hash_input_files
+from gossipsim.spec.config.runs import finalize_spec
 from gossipsim.spec.introspection.own_code import OwnCode, iter_class_paths, list_own_folders
 from gossipsim.spec.stored_paths import OWN_LOOP
 from gossipsim.trainers.recorder import Recorder

@@ -142,8 +142,6 @@ class StepHooks:
         finally:
             self.stepping = earlier
 
-    # Several optimizers
-
     def _step_member(self, stepper: Stepper, position: int, step: Closure, closure: Closure | None) -> Any:
         optimizer = self._optimizers[position]
         if position in self._calls:

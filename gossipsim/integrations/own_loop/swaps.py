@@ -27,7 +27,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossipsim.integrations.own_loop.team import Letter, Mailbox
+from gossipsim.integrations.own_loop.mailbox import Letter, Mailbox
 from gossipsim.integrations.own_loop.trace import Trace
 from gossipsim.mixing.exchange import Exchange
 from gossipsim.mixing.messages import Compressed
@@ -59,6 +59,8 @@ class _Lane:
 
 class Swaps:
     """The swaps of one node with its neighbors. A matrix is known by the name of its rows.
+
+    A pause of all nodes has three phases: :meth:`begin_pause`, :meth:`settle` and :meth:`finish_pause`.
 
     Args:
         open_mailbox: Length of the headers -> the node's mailbox.
@@ -139,8 +141,6 @@ class Swaps:
             yield
         finally:
             self._is_muted = False
-
-    # A pause of all nodes, in three phases
 
     def begin_pause(self) -> None:
         """Sends the last letters, so that no neighbor waits for this node."""

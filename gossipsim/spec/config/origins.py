@@ -1,4 +1,7 @@
-"""Errors and warnings as data: the setting that they concern, a message, and the place where it was written."""
+"""Errors and warnings as data: the setting that they concern, a message, and the place where it was written.
+
+The exceptions of building a part become such errors, too; see :func:`config_errors_at` and :class:`BuildErrors`.
+"""
 
 from __future__ import annotations
 
@@ -259,9 +262,6 @@ class ErrorCollector:
     def raise_if_any(self) -> None:
         if self._issues:
             raise ConfigError(sort_issues(self._issues))
-
-
-# Turns the exceptions of building a part into errors about its setting, and collects those of several parts.
 
 
 def config_error(path: str, message: str) -> ConfigError:

@@ -12,9 +12,9 @@ from pathlib import Path as FilePath
 from typing import Any, cast
 
 from gossipsim.spec.build import BuildError, Spec, is_spec
+from gossipsim.spec.config.auto_momentum import resolve_momentum
 from gossipsim.spec.config.choices import lift_from_config, lift_from_overrides
 from gossipsim.spec.config.documents import (
-    EffectiveDocument,
     collect_faults,
     list_search_folders,
     load_document,
@@ -27,18 +27,16 @@ from gossipsim.spec.config.expansion import (
     Budget,
     Combination,
     Component,
-    Keys,
-    Scope,
     TaskGroup,
     apply_assignments,
     assign_values,
     describe_momentum,
     list_accepted_paths,
     list_combinations,
-    resolve_momentum,
 )
 from gossipsim.spec.config.faults import Fault
 from gossipsim.spec.config.graphs import convert_at_path, count_nodes, derive_topology, list_node_counts
+from gossipsim.spec.config.input_files import hash_input_files
 from gossipsim.spec.config.json_source import JsonSource, to_json
 from gossipsim.spec.config.models import (
     COMPONENT_ADAPTERS,
@@ -71,16 +69,10 @@ from gossipsim.spec.config.origins import (
     Origin,
     Origins,
 )
-from gossipsim.spec.config.runs import (
-    Plan,
-    RunSpec,
-    Stage,
-    Study,
-    finalize_sections,
-    hash_input_files,
-    to_canonical_json,
-)
+from gossipsim.spec.config.param_scope import Keys, Scope
+from gossipsim.spec.config.runs import Plan, RunSpec, Stage, Study, finalize_sections, to_canonical_json
 from gossipsim.spec.config.spec_checks import find_problems_besides_formulas, find_spec_problems, is_checkable
+from gossipsim.spec.config.stored_document import EffectiveDocument
 from gossipsim.spec.config.sweep import (
     ATTACKS,
     NAMED_AXES,

@@ -5,14 +5,13 @@ from __future__ import annotations
 import copy
 import hashlib
 import json
-import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import cache, cached_property
+from functools import cached_property
 from pathlib import Path as FilePath
 from typing import Any, Literal
 
-from gossipsim.spec.build import Spec, is_spec, iter_specs, normalize_spec
+from gossipsim.spec.build import Spec, is_spec, normalize_spec
 from gossipsim.spec.config.faults import Fault
 from gossipsim.spec.config.models import Claim, Figure, Gate
 from gossipsim.spec.config.origins import Issue, Origins
@@ -22,7 +21,6 @@ from gossipsim.spec.kinds import is_rule_class
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.signature import expand_class_paths
 from gossipsim.utils.files.idx import AS_PUBLISHED
-from gossipsim.utils.files.paths import resolve_input_path
 from gossipsim.utils.text import Path
 
 SECTIONS = ("task", "model", "optimizer", "trainer", "strategy", "partition", "network", "seed")
@@ -244,62 +242,6 @@ def finalize_sections(sections: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-# The files whose contents decide a run, with their SHA-256: every file that a param names, and the data of a class.
-#
-# A class declares data that no param names by ``inputs(**params)``, which returns name -> SHA-256.
-
-
-def hash_input_files(value: object) -> dict[str, str]:
-    """The files that decide the parts built from specs: every param that is an existing file, and declared data."""
-    return hash_files(iter_param_strings(value)) | collect_declared_files(value)
-
-
-def iter_param_strings(value: object) -> Iterator[str]:
-    """The strings in the params of all specs in a value. Any of them can be a path."""
-    return (text for spec in iter_specs(value) for text in _iter_strings(spec.get("params", {})))
-
-
-def collect_declared_files(value: object) -> dict[str, str]:
-    """The data that classes declare by ``inputs(**params)``."""
-    digests: dict[str, str] = {}
-    for spec in iter_specs(value):
-        if callable(inputs := get_class_attribute(spec, "inputs")):
-            digests |= inputs(**spec.get("params", {}))
-    return digests
-
-
 def get_class_attribute(spec: Mapping[str, Any], name: str) -> Any:
     """An attribute of the class that a spec names; None without one."""
     return getattr(locate_or_none(spec["class"]), name, None)
-
-
-def hash_files(paths: Iterable[str]) -> dict[str, str]:
-    """Path -> SHA-256, for those that can be read."""
-    return {path: sha256 for path in sorted(set(paths)) if (sha256 := hash_file(path)) is not None}
-
-
-def _iter_strings(value: object) -> Iterator[str]:
-    """All strings in a value, except those inside its specs."""
-    if isinstance(value, str):
-        yield value
-    elif not is_spec(value):
-        for item in value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ():
-            yield from _iter_strings(item)
-
-
-def hash_file(path: str) -> str | None:
-    """The SHA-256 of a file; None if it cannot be read, which its reader will report."""
-    file = resolve_input_path(path)
-    if not os.path.isfile(file):
-        return None
-    try:
-        status = os.stat(file)
-        return _hash_file_cached(os.path.realpath(file), status.st_ino, status.st_size, status.st_mtime_ns)
-    except OSError:
-        return None
-
-
-@cache  # shards are hashed in turn, so a cache with fewer entries than shards would never hit
-def _hash_file_cached(file: str, *_: int) -> str:
-    with open(file, "rb") as stream:
-        return hashlib.file_digest(stream, "sha256").hexdigest()

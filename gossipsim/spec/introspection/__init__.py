@@ -7,6 +7,7 @@ and keep `dis` and `ast` inside it.
     bytecode         what the instructions of a function do
     references       takes functions, methods, partials and closures apart, for all other modules
     python_code      the verdict on the purity of a model, a loss, an oracle or a scheduler
+    traceable        whether a forward pass only calls PyTorch
     log_variables    whether a variable that training changes is read, or only kept for a log
     outside_changes  replaced parameters, and changed tensors and numbers that are not buffers
     reached_values   watches the Python values that some code reads

@@ -4,6 +4,8 @@ Arrays, graphs and weights are identified by their content. Functions and classe
 and the values that they use if they are defined in a script or notebook, by
 :mod:`~gossipsim.spec.introspection.own_code` in the user's modules, and by name in installed packages. Comments,
 formatting and line numbers have no effect. The digest is the same in every process with the same version of Python.
+
+:func:`digest_variables` digests the variables of an object one by one, so that a message can name one that differs.
 """
 
 from __future__ import annotations
@@ -23,12 +25,7 @@ from typing import Any, NamedTuple
 
 from gossipsim.spec.introspection.bytecode import walk_code
 from gossipsim.spec.introspection.own_code import OwnCode, list_own_folders
-from gossipsim.spec.introspection.references import (
-    list_hook_tables,
-    read_closure,
-    read_globals,
-    split_wrapper,
-)
+from gossipsim.spec.introspection.references import list_hook_tables, read_closure, read_globals, split_wrapper
 from gossipsim.spec.plain import is_omegaconf, to_plain
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.user_code import is_user_file
@@ -328,9 +325,6 @@ def _hash_parts(parts: Iterable[bytes]) -> bytes:
     for part in parts:
         hasher.update(len(part).to_bytes(8, "little") + part)
     return hasher.digest()
-
-
-# The variables that enter an object's identity, so that a message can name one that differs.
 
 
 def digest_variables(value: object) -> dict[str, list[str]]:

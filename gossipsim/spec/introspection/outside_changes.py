@@ -30,6 +30,8 @@ from gossipsim.utils.tensor_changes import is_sparse, read_state, read_values
 from gossipsim.utils.torch_private import get_forward_hooks, list_non_persistent_buffers
 from gossipsim.utils.user_code import is_user_file, is_user_object
 
+_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+
 
 class ModelTensors:
     """Notes the parameters of a model, and its sparse tensors, which checkpoints omit."""
@@ -193,14 +195,11 @@ def _list_hook_outputs(objects: Sequence[object]) -> Iterator[object]:
                 yield from (part for part in (hook, *list_referents(hook)) if not isinstance(part, nn.Module))
 
 
-# Finds the changes of numbers and random generators outside of the model, which all nodes of a process share.
-
-
-_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
-
-
 class SharedNumbers:
-    """Notes the numbers in the attributes of some losses, and in the variables of the user's functions in some code."""
+    """Notes the numbers in the attributes of some losses, and in the variables of the user's functions in some code.
+
+    All nodes of a process share these numbers and random generators, because they lie outside of the model.
+    """
 
     def __init__(self, losses: Sequence[object], code: Sequence[object]) -> None:
         self._losses = losses

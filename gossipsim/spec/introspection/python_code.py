@@ -38,78 +38,10 @@ from torch import Tensor, nn
 
 from gossipsim.spec.introspection.bytecode import Action, Operation, list_dotted_reads, list_operations, passes_keyword
 from gossipsim.spec.introspection.references import CONTAINERS, list_call_parts, list_defaults, read_closure
+from gossipsim.spec.introspection.traceable import TRACEABLE_BUILTINS, check_forward
 from gossipsim.utils.torch_private import get_buffer_slots, get_forward_hooks
 from gossipsim.utils.trials import is_trial
 from gossipsim.utils.user_code import is_user_file
-
-# Checks that the forward pass of a model does nothing but call PyTorch, so that a trace of it is complete.
-
-
-TRACEABLE_BUILTINS = frozenset(
-    {"len", "range", "zip", "enumerate", "reversed", "super", "isinstance", "int", "tuple"}
-    | {"AssertionError", "NotImplementedError", "RuntimeError", "TypeError", "ValueError"}
-)
-"""The builtins that a compiled forward pass may use. The last bits of stored results depend on this set."""
-
-UNTRACEABLE_ACTIONS = {
-    **dict.fromkeys((Action.SET_ATTRIBUTE, Action.SET_VARIABLE, Action.SET_CELL), "an assignment to a shared variable"),
-    Action.SET_ITEM: "an assignment to an item",
-    Action.IMPORT: "an import",
-}
-"""The actions by which a forward pass may do more than compute its output."""
-
-
-def check_forward(module: nn.Module) -> tuple[str | None, bool]:
-    """What the forward pass of one module does that a trace would miss, or None; and whether it can raise an error.
-
-    Only the names in this module's own methods count: an attribute that no forward pass reads may hold anything.
-    """
-    raises = False
-    names = ["forward", "__call__"]
-    for name in names:  # grows during the loop
-        if not _is_inert(vars(module).get(name)):
-            return f"uses self.{name}", raises
-        for cls in type(module).__mro__:
-            method = vars(cls).get(name)
-            if _is_inert(method):
-                continue
-            if not isinstance(method, FunctionType):
-                return f"uses self.{name}", raises
-            if (obstacle := _find_untraceable_operation(method)) is not None:
-                return obstacle, raises
-            for action, attribute, *_ in list_operations(method.__code__):
-                raises |= action is Action.RAISE
-                if action is Action.READ_ATTRIBUTE and attribute not in names:
-                    names.append(attribute)
-    return None, raises
-
-
-def _find_untraceable_operation(function: FunctionType) -> str | None:
-    """The first effect of a method of a forward pass, or the first variable in it that is more than PyTorch."""
-    closure = read_closure(function)
-    for action, name, *_ in list_operations(function.__code__):
-        if action in UNTRACEABLE_ACTIONS:
-            return f"has {UNTRACEABLE_ACTIONS[action]}"
-        if action is Action.READ_VARIABLE:
-            scope = closure if name in closure else function.__globals__
-            is_traceable = _is_inert(scope[name]) if name in scope else name in TRACEABLE_BUILTINS
-            if not is_traceable:
-                return f"uses {name}"
-    return None
-
-
-def _is_inert(value: object) -> bool:
-    """Whether a value is a constant, a class of modules, or part of PyTorch, whose functions a trace sees."""
-    if value is None or isinstance(value, int | float | str | tuple | torch.device | torch.dtype):
-        return True
-    if isinstance(value, type) and issubclass(value, nn.Module):
-        return True
-    origin = value.__name__ if isinstance(value, ModuleType) else getattr(value, "__module__", None)
-    return str(origin).partition(".")[0] in ("torch", "math")
-
-
-# The verdict on any function or class
-
 
 CONSTANT_TYPES = (type(None), int, float, complex, str, bytes, torch.dtype, torch.device, np.generic)
 """Values that cannot change, and lead to no code."""
@@ -306,6 +238,9 @@ class _CodeReader:
 
     Bytecode does not show the owner of an attribute. So every name that any function uses is looked up on every object
     that has been reached, until neither adds anything.
+
+    Each `_visit` and `_read` method examines a value, and returns the values that it leads to. The `_check` methods
+    judge what the code does, and the `_record` methods write the findings into the report.
     """
 
     def __init__(self, buffers: Iterable[str]) -> None:
@@ -330,8 +265,6 @@ class _CodeReader:
                 pending.extend(self._read_attributes())
         self._check_mutations()
         return self._report
-
-    # Following names. Each method examines a value, and returns those that it leads to.
 
     def _visit_value(self, value: object) -> Iterable[object]:
         if (name := _find_impure_member(value)) is not None:
@@ -437,8 +370,6 @@ class _CodeReader:
         if isinstance(value, (*CONSTANT_TYPES, tuple)):
             self._report.variables.append((name, read, value))
         return value
-
-    # Judging what the code does
 
     def _check_operation(self, function: FunctionType, operation: Operation) -> None:
         action, name, _, on_new = operation

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from rich.console import Console
 
 from gossipsim import strategies, testing
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.mixing import Mix
 from gossipsim.network import BaseGraph, Network, OnePeerExponential, Own, Weights, hypercube, path, ring, star, torus
 from gossipsim.spec.build import normalize_spec

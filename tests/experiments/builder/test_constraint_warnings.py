@@ -9,7 +9,7 @@ import torch
 import gossipsim as gs
 from gossipsim import testing
 from gossipsim.optim.constraints import L1
-from gossipsim.testing.laws import parts_of
+from gossipsim.testing.first_run import parts_of
 from tests.helpers import config, spec
 from tests.subjects import STRATEGIES, TREES
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 import gossipsim as gs
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.experiments.execution.estimates import measure_run
 from gossipsim.spec.config import plan
 from tests import helpers

@@ -11,9 +11,10 @@ import numpy as np
 import pytest
 
 import gossipsim
-from gossipsim.experiments.builder.build import Parts
+from gossipsim.experiments.builder.parts import Parts
 from gossipsim.experiments.builder.probe import probe
-from gossipsim.experiments.execution.estimates import Estimator, forecast_run
+from gossipsim.experiments.execution.estimates import Estimator
+from gossipsim.experiments.execution.forecast import forecast_run
 from gossipsim.spec.config import plan
 from tests import helpers
 
@@ -99,7 +100,7 @@ def test_long_run_is_extrapolated_with_its_later_graphs() -> None:
 
 @pytest.mark.parametrize(("local_steps", "rounds"), [(30, 4), (93, 1), (500, 1)])
 def test_long_rounds_have_totals(local_steps: int, rounds: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossipsim.experiments.execution.estimates.MAX_STEPS", 10)
+    monkeypatch.setattr("gossipsim.experiments.execution.forecast.MAX_STEPS", 10)
     forecast = forecast_run(*probe(plan(_config(93, local_steps=local_steps)).runs[0]), seconds=0)
     assert (forecast.rounds, forecast.bytes_sent) == (rounds, rounds * 12 * 4 * DIM)
 

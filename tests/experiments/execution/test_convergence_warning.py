@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from gossipsim.experiments.execution.warnings import warn_not_converged
+from gossipsim.experiments.execution.convergence_warnings import warn_not_converged
 from gossipsim.results import Run
 from tests.results.in_memory import make_results, make_run
 

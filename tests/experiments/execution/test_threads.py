@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, Dataset
 
 import gossipsim as gs
 from gossipsim.experiments.builder.preflight import preflight
-from gossipsim.experiments.execution import layout
+from gossipsim.experiments.execution import core_messages, layout
 from gossipsim.experiments.execution.local import LocalExecutor
 from gossipsim.experiments.execution.options import Options, parse_layout
 from gossipsim.spec.config import plan
@@ -31,7 +31,7 @@ from tests.helpers import config
 def eight_cores(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     use_machine(monkeypatch, cores=8)
-    monkeypatch.setattr(layout, "count_cores", lambda: 8)
+    monkeypatch.setattr(core_messages, "count_cores", lambda: 8)
 
 
 def make_run(nodes, threads=1, **params):
@@ -161,10 +161,10 @@ def test_layout_counts_threads(monkeypatch):
 
 
 def test_more_threads_than_cores_warn():
-    assert not layout.warn_about_threads([make_run(16)], 16, 1)
-    assert not layout.warn_about_threads([make_run(4, 8)], "auto", 2)
-    assert "3 processes share 8 cores" in str(layout.warn_about_threads([make_run(4, 3)], 3, 1))
-    assert "--cpus 6" in str(layout.warn_about_threads([make_run(1, 6)], "auto", "auto", job_cores=4))
+    assert not core_messages.warn_about_threads([make_run(16)], 16, 1)
+    assert not core_messages.warn_about_threads([make_run(4, 8)], "auto", 2)
+    assert "3 processes share 8 cores" in str(core_messages.warn_about_threads([make_run(4, 3)], 3, 1))
+    assert "--cpus 6" in str(core_messages.warn_about_threads([make_run(1, 6)], "auto", "auto", job_cores=4))
 
 
 @pytest.mark.slow
@@ -186,10 +186,10 @@ def test_compiled_engine_warns():
     ],
 )
 def test_long_run_names_idle_cores_once(settings, seconds, uses_threads, remedies, monkeypatch):
-    monkeypatch.setattr(layout, "monotonic", iter(range(seconds)).__next__)
+    monkeypatch.setattr(core_messages, "monotonic", iter(range(seconds)).__next__)
     entry = Mock(run=make_run(**settings))
     notes = []
-    observer = layout.IdleCores(LocalExecutor(1), [entry], notes.append)
+    observer = core_messages.IdleCores(LocalExecutor(1), [entry], notes.append)
     observer.started(entry)
     for step in range(seconds):
         observer.progressed(entry, {"step": step, "total": seconds, "uses_threads": uses_threads})
@@ -197,9 +197,9 @@ def test_long_run_names_idle_cores_once(settings, seconds, uses_threads, remedie
 
 
 def test_own_trainer_may_not_know_its_length(monkeypatch):
-    monkeypatch.setattr(layout, "monotonic", iter(range(60)).__next__)
+    monkeypatch.setattr(core_messages, "monotonic", iter(range(60)).__next__)
     entry = Mock(run=make_run(1))
-    observer = layout.IdleCores(LocalExecutor(1), [entry], pytest.fail)
+    observer = core_messages.IdleCores(LocalExecutor(1), [entry], pytest.fail)
     observer.started(entry)
     for step in range(60):
         observer.progressed(entry, {"step": step, "total": None})

@@ -10,7 +10,7 @@ import torch
 from gossipsim import ConfigError, Decentralized
 from gossipsim.compression import RandK
 from gossipsim.integrations.node import FrameworkNode, read_state, write_state
-from gossipsim.integrations.own_loop.rounds import migrate_rows
+from gossipsim.integrations.own_loop.saved_state import migrate_rows
 from gossipsim.strategies import CHOCO, D2, EXTRA, NIDS, ExactDiffusion
 from gossipsim.strategies.exact_diffusion import CORRECTION
 from tests.earlier_strategies import run_extra_round, use_earlier_strategies

@@ -8,8 +8,8 @@ import pytest
 import scipy.sparse as sp
 import torch
 
+from gossipsim.integrations.own_loop.mailbox import Letter
 from gossipsim.integrations.own_loop.swaps import SwappingMix, Swaps
-from gossipsim.integrations.own_loop.team import Letter
 from gossipsim.integrations.own_loop.trace import Trace
 from gossipsim.mixing import Traffic
 from gossipsim.network import Network

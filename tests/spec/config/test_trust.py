@@ -89,7 +89,7 @@ REFUSED = """
     networkx.write_gml networkx.draw scipy.sparse.save_npz scipy.io.savemat sympy.sympify joblib.load dill.loads
     cloudpickle.loads cffi.FFI yaml.load gossipsim.run gossipsim.runner.run gossipsim.results.write_text
     gossipsim.spec.locate.locate gossipsim.world.launcher.Ranks
-    gossipsim.tasks.images.shutil.rmtree parts.Ball.__init__ parts.Ball.__class__.__subclasses__
+    gossipsim.tasks.downloads.shutil.rmtree parts.Ball.__init__ parts.Ball.__class__.__subclasses__
     parts.__loader__.load_module __hello__.main hostile.Model hostile.number_of hostile.load hostile.shell
     hostile.twice hostile.disguised hostile.os.system
 """

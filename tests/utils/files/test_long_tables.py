@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from gossipsim.tasks.text import hash_texts
+from gossipsim.tasks.corpora import hash_texts
 from gossipsim.utils.files.tables import read_tables
 
 

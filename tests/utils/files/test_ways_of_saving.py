@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from gossipsim import data, network
-from gossipsim.spec.config.runs import hash_file
+from gossipsim.spec.config.input_files import hash_file
 
 
 def _owners(path):

@@ -5,15 +5,8 @@ experiment's files.
 """
 
 from gossipsim.experiments.execution.progress.notebook import NotebookBar
-from gossipsim.experiments.execution.progress.snapshot import (
-    Estimate,
-    Pace,
-    RunState,
-    Snapshot,
-    UnderWay,
-    Work,
-    read_snapshot,
-)
+from gossipsim.experiments.execution.progress.remaining_time import Estimate, Pace, UnderWay, Work
+from gossipsim.experiments.execution.progress.snapshot import RunState, Snapshot, read_snapshot
 from gossipsim.experiments.execution.progress.table import (
     STATUS_STYLES,
     Line,
