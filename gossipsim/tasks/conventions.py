@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -67,6 +67,45 @@ class Call:
         return self.function(output.reshape(target.shape) if self.reshaped else output, target)
 
 
+class Form(NamedTuple):
+    """The flags `logits` and `boolean` of a :class:`Call`."""
+
+    logits: bool
+    boolean: bool
+
+
+class _Offered(NamedTuple):
+    output: Any
+    value: Any
+
+
+@dataclass
+class _Findings:
+    """What the real calls of an :class:`UntriedCall` have shown. Each entry is None until then.
+
+    Attributes:
+        form_for_tensors: The form that has worked for an output that is a tensor.
+        form_for_parts: The same for an output with several parts. In training, an output can have more parts than in
+            an evaluation.
+        broadcasts: Whether the function broadcasts. Only a call with several samples shows it.
+        offered: The output of :meth:`UntriedCall.offer_whole_output` and its value, until the evaluation asks for it.
+    """
+
+    form_for_tensors: Form | None = None
+    form_for_parts: Form | None = None
+    broadcasts: bool | None = None
+    offered: _Offered | None = None
+
+    def get_form(self, output: object) -> Form | None:
+        return self.form_for_tensors if isinstance(output, Tensor) else self.form_for_parts
+
+    def keep_form(self, output: object, form: Form) -> None:
+        if isinstance(output, Tensor):
+            self.form_for_tensors = form
+        else:
+            self.form_for_parts = form
+
+
 @dataclass(frozen=True)
 class UntriedCall(Call):
     """A function that no check may call. It gets a copy of the target.
@@ -77,58 +116,62 @@ class UntriedCall(Call):
     Attributes:
         is_loss: Whether such a broadcast is an error.
         boolean: Whether the data set has booleans as targets.
-        found: The flags `logits` and `boolean` that have worked, by whether the output is a tensor. In training, an
-            output can have more parts than in an evaluation.
-        broadcasts: Whether the function broadcasts, once a call with several samples has shown it.
-        offered: The output of :meth:`offer_whole_output` and its value, until the evaluation asks for that.
     """
 
     is_loss: bool = False
-    broadcasts: list[bool] = field(default_factory=list, compare=False)
-    found: dict[bool, tuple[bool, bool]] = field(default_factory=dict, compare=False)
-    offered: list[tuple[Any, Any]] = field(default_factory=list, compare=False)
+    findings: _Findings = field(default_factory=_Findings, compare=False)
+
+    @property
+    def has_needed_logits(self) -> bool:
+        """Whether a real call has failed on an output with several parts, and so gets only its logits."""
+        form = self.findings.form_for_parts
+        return form is not None and form.logits
 
     def offer_whole_output(self, output: Any, target: Any) -> None:
         """Makes the first real call ahead of its turn, but without falling back to the logits."""
-        if False in self.found or isinstance(output, Tensor):
+        findings = self.findings
+        if findings.form_for_parts is not None or isinstance(output, Tensor):
             return
         try:
             value = Call(self.function, boolean=self.boolean, copies=isinstance(target, Tensor))(output, target)
         except Exception:
-            self.found[False] = True, self.boolean
+            findings.form_for_parts = Form(logits=True, boolean=self.boolean)
         else:
-            self.found[False] = False, self.boolean
-            self.offered.append((output, value))
+            findings.form_for_parts = Form(logits=False, boolean=self.boolean)
+            findings.offered = _Offered(output, value)
 
     def __call__(self, output: Any, target: Any) -> Any:
-        if self.offered:
-            offered_output, value = self.offered.pop()
-            if offered_output is output:
-                return value
+        findings = self.findings
+        offered = findings.offered
+        if offered is not None:
+            findings.offered = None
+            if offered.output is output:
+                return offered.value
         if not isinstance(target, Tensor):
             return self.function(output, target)
-        is_tensor = isinstance(output, Tensor)
-        candidates = [self.found[is_tensor]] if is_tensor in self.found else _list_forms(output, boolean=self.boolean)
-        for logits, boolean in candidates:
+        known_form = findings.get_form(output)
+        forms = _list_forms(output, boolean=self.boolean) if known_form is None else [known_form]
+        for form in forms:
             try:
-                value = Call(self._call_with_matching_shapes, logits, boolean, copies=True)(output, target)
+                value = Call(self._call_with_matching_shapes, form.logits, form.boolean, copies=True)(output, target)
             except Exception:
-                if (logits, boolean) == candidates[-1]:
+                if form == forms[-1]:
                     raise
             else:
-                self.found[is_tensor] = logits, boolean
+                findings.keep_form(output, form)
                 return value
         raise AssertionError("there is always a form")
 
     def _call_with_matching_shapes(self, output: Any, target: Tensor) -> Any:
-        if self.broadcasts == [False] or not differ_in_ones(output, target) or target.numel() == 1:
+        findings = self.findings
+        if findings.broadcasts is False or not differ_in_ones(output, target) or target.numel() == 1:
             return self.function(output, target)
-        if not self.broadcasts:
+        if findings.broadcasts is None:
             with suppress(Broadcasts), BroadcastWatch(output, target):
                 value = self.function(output, target)
-                self.broadcasts.append(False)
+                findings.broadcasts = False
                 return value
-        self.broadcasts[:] = [True]
+        findings.broadcasts = True
         if self.is_loss:
             raise BroadcastLoss(_describe_broadcast(output, target))
         return self.function(output.reshape(target.shape), target)
@@ -173,7 +216,7 @@ class Conventions:
         if not self.may_need_logits_only:
             return self.logits_only
         calls = [call for call in (self.loss, *self.functions.values()) if isinstance(call, UntriedCall)]
-        return all(False in call.found and call.found[False][0] for call in calls)
+        return all(call.has_needed_logits for call in calls)
 
     @property
     def recorded_default(self) -> DefaultMetric | None:
@@ -224,17 +267,19 @@ def find_call(function: Function, output: object, target: object, *, boolean: bo
     """
     if not isinstance(target, Tensor):
         return Call(function)
-    for logits, as_boolean in _list_forms(output, boolean=boolean):
-        call, copy = Call(function, logits, as_boolean), target.clone()
+    for form in _list_forms(output, boolean=boolean):
+        call, copy = Call(function, form.logits, form.boolean), target.clone()
         if try_call(call, output, copy) is not None:
             return replace(call, copies=is_modified(copy), reshaped=_is_broadcasting(call, output, target))
     return Call(function, logits=find_logits(output) is not None)
 
 
-def _list_forms(output: object, *, boolean: bool) -> list[tuple[bool, bool]]:
-    """The flags `logits` and `boolean` of a :class:`Call`, in the order of preference."""
+def _list_forms(output: object, *, boolean: bool) -> list[Form]:
+    """The forms in which a function may take an output and its target, in the order of preference."""
     has_parts = not isinstance(output, Tensor) and find_logits(output) is not None
-    return list(itertools.product([False, True] if has_parts else [False], [True, False] if boolean else [False]))
+    logits_choices = [False, True] if has_parts else [False]
+    boolean_choices = [True, False] if boolean else [False]
+    return [Form(*flags) for flags in itertools.product(logits_choices, boolean_choices)]
 
 
 def may_broadcast(call: Call, output: object, target: object) -> bool:
