@@ -255,7 +255,7 @@ def plan(
     with hide_warnings(planned.ignore_warnings):
         overview = survey_cells(experiment, list_pending(decisions), options, timed=not no_time)
     if as_json:
-        typer.echo(json.dumps(overview | to_summary_fields(warnings), indent=2))
+        typer.echo(json.dumps(overview.to_json() | to_summary_fields(warnings), indent=2))
         return
     from gossipsim.experiments.execution.display import print_warnings
 
