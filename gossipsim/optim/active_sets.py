@@ -10,16 +10,6 @@ At gamma_max the atom a is removed. x is recomputed from the combination after e
 the set.
 """
 
-# Where to read. The base classes in constrained.py hold the code that all Frank-Wolfe methods share.
-#
-#     the options       `FrankWolfe`, below
-#     the loop          `ConstrainedOptimizer.step` calls `FrankWolfe._update` for each parameter group
-#     the plain step    `RuledOptimizer._approach_vertices`; for each parameter x, it amounts to
-#                           v = constraint.lmo(x.grad)
-#                           x.lerp_(v, gamma)
-#     gamma and lmo     step_sizes.py and constraints/
-#     the variants      `FrankWolfe._step_in_active_set`, and the rest of this file
-
 from __future__ import annotations
 
 import math

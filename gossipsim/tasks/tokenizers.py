@@ -1,4 +1,7 @@
-"""Tokenizers of transformers, from a model's name, a folder, a file or an object."""
+"""Tokenizers of transformers, from a model's name, a folder, a file or an object.
+
+The tokenizer owns the special tokens: batches, models, `run.model()` and exports all follow it.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,10 @@ from gossipsim.utils.text import format_error_line, format_install_hint
 
 _FILE_PATTERNS = ("*token*", "vocab.*", "merges.txt", "*.model")
 """The files of a tokenizer in the folder of a model."""
+
+PAD, ENDS = "pad_token_id", "eos_token_id"
+
+_changes: WeakKeyDictionary[nn.Module, dict[str, Any]] = WeakKeyDictionary()
 
 
 def load_tokenizer(source: Any) -> Any:
@@ -85,14 +92,6 @@ def tokenize_serially() -> Iterator[None]:
             del os.environ[name]
         else:
             os.environ[name] = before
-
-
-# Special tokens. The tokenizer owns them: batches, models, `run.model()` and exports all follow it.
-
-
-PAD, ENDS = "pad_token_id", "eos_token_id"
-
-_changes: WeakKeyDictionary[nn.Module, dict[str, Any]] = WeakKeyDictionary()
 
 
 def align_model(model: nn.Module, tokenizer: Any, *, has_chats: bool = False) -> None:

@@ -72,9 +72,6 @@ def write_sites(count):
     return [write_table(f"site_{node}.csv", slice(node * size, (node + 1) * size)) for node in range(count)]
 
 
-# Own test data
-
-
 @pytest.mark.slow
 def test_named_test_sets_are_matched_by_name_and_weighted_by_size():
     tests = {"south": CLIENTS["south"], "new": CLIENTS["east"], "north": CLIENTS["north"], "far": CLIENTS["east"]}
@@ -184,9 +181,6 @@ def test_test_samples_of_a_further_group_belong_to_no_node():
     assert run.frames()[-1]["own_test_loss"] == pytest.approx(losses, rel=1e-5)
 
 
-# The list of clients
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [str, TableTask, lambda path: partial(TableTask, path=path)])
 def test_files_give_the_number_of_nodes(make):
@@ -263,9 +257,6 @@ def test_names_of_clients_enter_the_key(form, entries):
     assert identify("abc") == identify("abc") != identify("abd")
 
 
-# Tasks
-
-
 @pytest.mark.slow
 def test_metrics_add_to_a_task():
     from torchmetrics.classification import MulticlassF1Score
@@ -317,6 +308,3 @@ def test_dropped_rows_are_counted():
     assert "dropped 2 of 6 rows of site_1.csv" in train(TableTask("site_{node}.csv", missing="drop"))[1]
     with pytest.raises(gs.ConfigError, match=r"set missing.*TableTask"):
         train(gs.per_node(["site_0.csv", "site_1.csv"]))
-
-
-# Stored runs

@@ -1,4 +1,7 @@
-"""Targets, early stopping and the best model refer to models that the server has, after the uploads that made them."""
+"""Targets, early stopping and the best model refer to models that the server has, after the uploads that made them.
+
+In the tests of epochs, the batch is the whole shard, so an epoch is one step.
+"""
 
 from functools import partial
 
@@ -153,9 +156,6 @@ def test_repetition_at_the_same_step_replaces_the_record(strategy, steps_per_rou
     assert list_marks(run) == [(0, False), (2, False), (4, False), (6, False)]
     assert [record["round"] * steps_per_round for record in run.history] == [0, 2, 4, 6]
     assert [record["step"] for record in run.timing] == [0, 2, 4, 6]
-
-
-# With the whole shard as the batch, an epoch is one step.
 
 
 def mix_after(counts):

@@ -81,9 +81,6 @@ def _states(
         yield nodes, mix
 
 
-# --- StaleGossip ---
-
-
 def _stale(W: Array, rounds: int, largest: int, lr: float = ETA) -> Array:
     """Entry by entry, from all half steps that there have been."""
     X, halves = _start(), []
@@ -170,9 +167,6 @@ def test_delays_move_the_mean(parts: Parts) -> None:
         X = _rounds(parts, StaleGossip(largest), 120, lr=0.0)[0].X.numpy()
         assert np.abs(X - X[0]).max() <= 1e-10
         assert low <= np.abs(X[0] - mean).max() <= high
-
-
-# --- AD-PSGD ---
 
 
 def _by_chance(graph: nx.Graph, rounds: int) -> Iterator[tuple[int, int]]:

@@ -31,9 +31,6 @@ class Strategy:
         pass
 
 
-# The step size of Frank-Wolfe
-
-
 class CentralFrankWolfe(Strategy):
     def round(self, nodes, mix):
         nodes.X[:] = nodes.X + nodes.step_size() * (nodes.lmo(mix.average(nodes.grad())) - nodes.X)
@@ -90,9 +87,6 @@ def test_line_search_on_one_node_finds_the_projection():
     step_size = gs.optim.step_sizes.LineSearch()
     run = minimize(lambda x: (x - center).square().sum(), constraint=BALL, step_size=step_size).run
     np.testing.assert_allclose(run.parameters()[0], [0.6, 0.0, 0.8], atol=1e-3)
-
-
-# Attacks and baselines
 
 
 def train_on_centers(**settings):
@@ -165,9 +159,6 @@ def test_allreduce_from_different_starts_says_that_it_is_not_centralized():
     assert "not the centralized baseline" in outcome.messages
 
 
-# Servers
-
-
 class Averaging(Strategy):
     def round(self, nodes, mix):
         nodes.repeat(nodes.descend, 2)
@@ -202,9 +193,6 @@ def test_server_sends_a_compressed_answer():
         x[largest] -= 0.5 * gradient[largest]
     np.testing.assert_allclose(run.parameters()[0], x, atol=1e-12)
     assert run.last["bytes_sent"] == 6 * N * (3 * 8 + (8 + 4))
-
-
-# What a strategy does in a whole run
 
 
 class Fading(Strategy):
@@ -251,9 +239,6 @@ def test_attributes_of_the_hosted_nodes_give_the_same_result_in_any_layout(proce
     whole, resumed = interrupt_and_resume(monkeypatch, True, processes)
     assert ("resuming from step 2" in capsys.readouterr().out) == (processes[0] == processes[1])
     assert resumed.run.summary["params_sha256"] == whole.run.summary["params_sha256"]
-
-
-# Functions without a gradient
 
 
 class CoordinateSearch(Strategy):

@@ -17,6 +17,9 @@ from gossipsim.world.transport import Transport
 
 RANKS = 16
 
+GOALS = {"ring": 2.5, "exponential": 5.0, "complete": 3.0}
+SHAPES = ((16, 1_200_000), (64, 101_770), (256, 101_770), (1024, 7_850))
+
 
 def measure_exchange(repeats: int, size: int = RANKS, rounds: int = 40) -> Figures:
     """CPU time of an exchange on a ring, for an MLP with 101,770 parameters."""
@@ -80,14 +83,11 @@ def _measure_cpu_seconds(action: Callable[[], object], transport: Transport, rou
     return time_calls(action, rounds)
 
 
-# `mix(X)`, compared with copying X, which reads and writes all rows once.
-
-GOALS = {"ring": 2.5, "exponential": 5.0, "complete": 3.0}
-SHAPES = ((16, 1_200_000), (64, 101_770), (256, 101_770), (1024, 7_850))
-
-
 def measure_mixing(repeats: int, shapes: tuple[tuple[int, int], ...] = SHAPES) -> Figures:
-    """Time of a mix in one process, compared with a copy (float32), and the speed of the copy."""
+    """Time of a mix in one process, compared with a copy (float32), and the speed of the copy.
+
+    A copy of X reads and writes all rows once, which is the least that `mix(X)` must do.
+    """
     figures: Figures = {}
     for nodes, d in shapes:
         X = torch.randn(nodes, d, generator=torch.Generator().manual_seed(0))

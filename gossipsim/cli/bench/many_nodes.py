@@ -1,4 +1,7 @@
-"""Many nodes in few processes, with D-SGD on a ring: compared with a naive loop, and between engines."""
+"""Many nodes in few processes, with D-SGD on a ring: compared with a naive loop, and between engines.
+
+Linear models, whose gradients have a closed form, are measured separately.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +33,14 @@ from gossipsim.experiments.builder.parts import Parts
 PROCESSES = 2
 AUTO_ENGINE_GOAL = 0.97
 """Goal for `auto` compared with the loop. If `auto` selects the loop, they differ only by noise."""
+
+ENGINES = (
+    ("logistic N=256", LOGISTIC, 256, 40, ("auto",)),
+    ("mlp N=64", MLP, 64, 40, ("auto",)),
+    ("cnn N=32", CNN, 32, 30, ("auto", "stacked")),
+)
+
+SIZES = (64, 256, 1024, 4096)
 
 
 @dataclass(frozen=True)
@@ -91,13 +102,6 @@ class NaiveLoop:
             model.load_state_dict({key: torch.stack([s[key] for s in neighbors]).mean(0) for key in neighbors[0]})
 
 
-ENGINES = (
-    ("logistic N=256", LOGISTIC, 256, 40, ("auto",)),
-    ("mlp N=64", MLP, 64, 40, ("auto",)),
-    ("cnn N=32", CNN, 32, 30, ("auto", "stacked")),
-)
-
-
 def measure_engines(
     repeats: int, cases: tuple[tuple[str, dict[str, Any], int, int, tuple[str, ...]], ...] = ENGINES
 ) -> Figures:
@@ -129,9 +133,6 @@ def _build_vector_parts(steps: int, nodes: int, **trainer: Any) -> Parts:
     return build_parts(task, VECTOR, steps, nodes, **trainer)
 
 
-SIZES = (64, 256, 1024, 4096)
-
-
 def measure_scaling(repeats: int, sizes: tuple[int, ...] = SIZES, work: int = 1 << 17) -> Figures:
     """Cost of a node-step in one process, for increasing numbers of nodes (d = 57).
 
@@ -143,9 +144,6 @@ def measure_scaling(repeats: int, sizes: tuple[int, ...] = SIZES, work: int = 1 
     first, last = sizes[0], sizes[-1]
     growth = Figure(timings.ratio(str(last), str(first)) * first / last, "x", at_most=1.5)
     return figures | {f"growth from N={sizes[0]} to N={sizes[-1]}": growth}
-
-
-# Linear models, with gradients in closed form: cost of a round, and D-SGD compared with a naive loop.
 
 
 def measure_linear_models(repeats: int, steps: int = 2000, nodes: int = 256) -> Figures:

@@ -21,6 +21,10 @@ from gossipsim.spec.locate import locate
 BATCH, MOMENTUM = 64, 0.9
 CASES = (("mlp", MLP, 410), ("cnn", CNN, 110))
 
+GPT = {"class": "gossipsim.models.GPT", "params": {"width": 64, "layers": 2, "heads": 4}}
+ADAMW = {"class": "torch.optim.AdamW", "params": {"lr": 3e-3}}
+CONTEXT, SEQUENCES = 64, 16
+
 
 def measure_one_node(repeats: int, cases: tuple[tuple[str, dict[str, Any], int], ...] = CASES) -> Figures:
     """An MLP and a CNN on images of MNIST's shape, batch 64: CPU time of a step, one thread each."""
@@ -116,13 +120,6 @@ def _build_transform() -> Callable[[NDArray[np.uint8]], torch.Tensor]:
     compose, to_tensor, normalize = (locate(f"torchvision.transforms.{name}") for name in names)
     pipeline = compose([to_tensor(), normalize((0.1307,), (0.3081,))])
     return lambda pixels: pipeline(image(pixels))
-
-
-# Training of a small language model, compared with a plain PyTorch loop.
-
-GPT = {"class": "gossipsim.models.GPT", "params": {"width": 64, "layers": 2, "heads": 4}}
-ADAMW = {"class": "torch.optim.AdamW", "params": {"lr": 3e-3}}
-CONTEXT, SEQUENCES = 64, 16
 
 
 def measure_language_model(repeats: int, steps: int = 48, nodes: int = 8, model: dict[str, Any] = GPT) -> Figures:
