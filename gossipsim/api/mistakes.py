@@ -16,7 +16,7 @@ from typing import Any, cast
 import torch
 
 from gossipsim.api.problems import FunctionProblem
-from gossipsim.optim.constraints.trials import find_other_sum, seems_outside
+from gossipsim.optim.constraints.oracle_checks import find_other_sum, seems_outside
 from gossipsim.spec.introspection.references import list_defaults
 from gossipsim.utils.named_warnings import WarningText, read_summary_warnings, to_summary_fields
 from gossipsim.utils.streams import seeded

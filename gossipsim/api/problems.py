@@ -27,7 +27,7 @@ from gossipsim.optim.constraints.custom import (
     takes_arguments,
     to_tensor_like,
 )
-from gossipsim.optim.constraints.trials import has_positive_costs
+from gossipsim.optim.constraints.oracle_checks import has_positive_costs
 from gossipsim.optim.regularizers import L1, Regularizer, as_regularizer
 from gossipsim.spec.config import ConfigError
 from gossipsim.spec.introspection.python_code import may_call

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 import gossipsim as gs
 from gossipsim.optim import constraints
-from gossipsim.optim.constraints.trials import minimizes, seems_outside
+from gossipsim.optim.constraints.oracle_checks import minimizes, seems_outside
 
 X = torch.randn(12, 2, generator=torch.Generator().manual_seed(0))
 CLASSES = torch.arange(12) % 3

@@ -13,7 +13,7 @@ Checking a plan
     cache             what the runs of an experiment share
 
 Trials of single settings
-    trials            those that need the model and its samples
+    setting_trials    those that need the model and its samples
     optimizer_trials  what the user's optimizer does
     inspection        the modes and the loss of the user's model
     user_parts        the effects of the user's code

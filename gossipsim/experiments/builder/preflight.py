@@ -47,11 +47,11 @@ from gossipsim.experiments.builder.schedules import (
     check_scheduler_unit,
     describe_rule_starts,
 )
+from gossipsim.experiments.builder.setting_trials import run_seed_trials, run_trials, try_reading_in_fork
 from gossipsim.experiments.builder.summary import describe_data
 from gossipsim.experiments.builder.target_precision import check_target_precision
 from gossipsim.experiments.builder.task_loading import TaskLoader
 from gossipsim.experiments.builder.tasks import get_hosting, get_loader_order, load_task, task_key
-from gossipsim.experiments.builder.trials import run_seed_trials, run_trials, try_reading_in_fork
 from gossipsim.experiments.builder.view_checks import (
     check_rank_by,
     declare_target,

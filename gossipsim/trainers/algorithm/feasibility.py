@@ -17,7 +17,7 @@ from gossipsim.nodes.oracles import Oracles
 from gossipsim.optim.constrained import ConstrainedOptimizer, project_parameters
 from gossipsim.optim.constraints import ConstraintSet
 from gossipsim.optim.constraints.custom import may_call_set
-from gossipsim.optim.constraints.trials import has_positive_costs, has_user_oracle, is_outside, minimizes
+from gossipsim.optim.constraints.oracle_checks import has_positive_costs, has_user_oracle, is_outside, minimizes
 from gossipsim.tasks.purity import may_call_loss
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.trials import TRIAL_ERRORS, is_trial, trial_mode
