@@ -243,7 +243,7 @@ def test_plan_names_the_operation_that_prevents_compilation(place: Workplace) ->
         task=DIGITS, model=f"{__name__}.log_sigmoid_network", nodes=3, trainer={"steps": 2, "batch_size": 8}
     )
     (cell,) = _plan(place, content, "--no-time")["cells"]
-    assert cell["engine"] == "loop: log_sigmoid has no kernel"
+    assert cell["engine"] == "loop: log_sigmoid has no kernel; traced, with the same bits"
     assert f"engine {cell['engine']}" in place.call("plan", "c.json", "--no-time").out
 
 
