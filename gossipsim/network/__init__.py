@@ -3,42 +3,42 @@
 Every strategy imports this package, so the readers of files are imported only where a file is read.
 
 A network
-    network       a topology with its mixing matrices
-    weights       mixing matrices
+    network        a topology with its mixing matrices
+    weights        mixing matrices
     matrix_labels  the names of their rows and columns
-    fastest       the fastest ones for a graph
-    spectrum      their eigenvalues
-    survivors     the network without failed nodes
+    fastest        the fastest ones for a graph
+    spectrum       their eigenvalues
+    survivors      the network without failed nodes
 
 Static graphs
-    topologies    the usual ones
-    families      trees, bottlenecks and random graphs
-    equitopo      circulant graphs with random hops
-    generators    calls a graph's generator
-    forms         graphs from matrices and lists
-    graph_files/  graphs from files
+    topologies     the usual ones
+    families       trees, bottlenecks and random graphs
+    equitopo       circulant graphs with random hops
+    generators     calls a graph's generator
+    forms          graphs from matrices and lists
+    graph_files/   graphs from files
 
 Graphs that change
-    pairwise      random pairs
-    matcha        random matchings
-    periodic      exact means after one period
-    ceca          one peer per round
-    schedule      phases of a run
+    pairwise       random pairs
+    matcha         random matchings
+    periodic       exact means after one period
+    ceca           one peer per round
+    schedule       phases of a run
 
 Links and simulated time
-    links         drops, absences and speeds
-    durations     models of times and bandwidths
-    clock         when each node finishes
-    arrivals      when results reach an asynchronous server
-    pair_events   the events of asynchronous gossip
-    speeds        speeds in words
+    links          drops, absences and speeds
+    durations      models of times and bandwidths
+    clock          when each node finishes
+    arrivals       when results reach an asynchronous server
+    pair_events    the events of asynchronous gossip
+    speeds         speeds in words
 
 Named sites
-    site_labels   compares their labels
-    renumbered    gives them other numbers
+    site_labels    compares their labels
+    renumbered     gives them other numbers
 
 Byzantine nodes
-    attacks       what they send
+    attacks        what they send
 """
 
 from collections.abc import Callable

@@ -13,6 +13,7 @@ Transports
     group_transport      over gloo and NCCL
     gloo_waits           waits for gloo while the job advances
     receives_ahead       posts receives of gloo before their messages are known
+    parameter_exchange   a plain exchange, as the baseline of benchmarks
 
 Starting ranks
     launcher             local ranks

@@ -55,7 +55,7 @@ class _Message(NamedTuple):
 
 
 class _Operation:
-    """A send or a receive of a :class:`SharedGroup`. Its `work` is None once the group has been released."""
+    """A send or a receive of a :class:`_SharedGroup`. Its `work` is None once the group has been released."""
 
     def __init__(self, work: Any) -> None:
         self.work = work
@@ -64,7 +64,7 @@ class _Operation:
         _require_open(self.work).wait(timeout)
 
 
-class SharedGroup:
+class _SharedGroup:
     """Owns a gloo group and its operations for all channels, so that :meth:`release` frees them at once.
 
     Each of them keeps threads of gloo alive. If it were left to the garbage collector, a fork could collect it, and
@@ -144,7 +144,7 @@ class GroupTransport:
         self.watch = watch
         self._nccl = nccl
         self._names = names or range(size)
-        self._gloo = SharedGroup(gloo, self._names)
+        self._gloo = _SharedGroup(gloo, self._names)
         self._waits = GlooWaits(self._gloo.is_connected)
         self._tag = _MAIN_TAG
         self._ahead: ReceivesAhead | None = None

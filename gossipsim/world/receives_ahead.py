@@ -12,14 +12,11 @@ import ctypes
 from collections import deque
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
-
-if TYPE_CHECKING:
-    from gossipsim.world.group_transport import SharedGroup
 
 HEAD_BYTES = 1 << 18
 """Size of a buffer. Sending it takes 21 ms at 100 Mbit/s, which is about the latency within a continent."""
@@ -34,6 +31,12 @@ _GUARD_BYTES = 64
 """Bytes past the message are zero. This many are checked to detect a message that is longer than expected."""
 
 
+class _Group(Protocol):
+    def send(self, tensors: list[Tensor], peer: int, tag: int) -> Any: ...
+
+    def recv(self, tensors: list[Tensor], peer: int, tag: int) -> Any: ...
+
+
 class _Buffer(NamedTuple):
     tensor: Tensor
     work: Any
@@ -45,7 +48,7 @@ class ReceivesAhead:
     All ranks must use this wrapper for the same messages. Each tag may be used by a different thread.
     """
 
-    def __init__(self, gloo: SharedGroup) -> None:
+    def __init__(self, gloo: _Group) -> None:
         self._gloo = gloo
         self._posted: dict[tuple[int, int], deque[_Buffer]] = {}  # by peer and tag
         self._sent_to: set[tuple[int, int]] = set()

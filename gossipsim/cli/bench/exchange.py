@@ -6,13 +6,13 @@ from collections.abc import Callable
 from functools import partial
 
 import torch
-import torch.distributed as dist
 
 from gossipsim.cli.bench.jobs import MLP, Work, Workers, build_parts, make_images_spec
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved, time_calls, time_wall
 from gossipsim.experiments.builder.parts import Parts
 from gossipsim.mixing import Mix
 from gossipsim.world import World
+from gossipsim.world.parameter_exchange import build_parameter_exchange
 from gossipsim.world.transport import Transport
 
 RANKS = 16
@@ -46,27 +46,6 @@ def measure_exchange(repeats: int, size: int = RANKS, rounds: int = 40) -> Figur
         "over gloo, of isend and irecv": Figure(timings.ratio("gloo", "naive"), "x", at_most=0.7),
         "by default, of isend and irecv": Figure(timings.ratio("default", "naive"), "x", at_most=0.3),
     }
-
-
-def build_parameter_exchange(shapes: list[torch.Size], transport: Transport) -> Callable[[], None]:
-    """A round on a ring: every parameter is sent to both neighbors, and replaced by the mean of three.
-
-    This baseline calls torch.distributed's isend and irecv for each parameter. Its processes must be connected by gloo.
-    """
-    params = [torch.ones(shape) for shape in shapes]
-    peers = [(transport.rank - 1) % transport.size, (transport.rank + 1) % transport.size]
-    peer_params = [[torch.empty(shape) for shape in shapes] for _ in peers]
-
-    def exchange() -> None:
-        requests = [dist.isend(p, peer) for peer in peers for p in params]
-        requests += [dist.irecv(p, peer) for peer, received in zip(peers, peer_params, strict=True) for p in received]
-        for request in requests:
-            assert request is not None
-            request.wait()
-        for p, a, b in zip(params, *peer_params, strict=True):
-            p.add_(a).add_(b).mul_(1 / 3)
-
-    return exchange
 
 
 def _build_exchange(parts: Parts, transport: Transport) -> Callable[[], object]:
