@@ -26,6 +26,9 @@ os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
 # torch's flight recorder warns if a forked rank has another number than an earlier test has had in its parent.
 os.environ.setdefault("TORCH_FR_BUFFER_SIZE", "0")
 
+# Mirrors of Hugging Face suggest a timeout of decades, which overflows in the sockets of huggingface_hub.
+os.environ["HF_HUB_ETAG_TIMEOUT"] = str(min(int(os.environ.get("HF_HUB_ETAG_TIMEOUT", "10")), 900))
+
 # Tests start many processes: without files in __pycache__, each would compile the package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False

@@ -29,11 +29,11 @@ def download_or_skip(name: str, *, weights: bool = True) -> str:
 @cache
 def _try_download(name: str, weights: bool) -> str | None:
     """Why a model cannot be downloaded, or None."""
-    import httpx
+    import httpx2
     from huggingface_hub import snapshot_download
 
     try:
         snapshot_download(name, allow_patterns=FILES, ignore_patterns=["*/*"] if weights else ["*/*", "*.safetensors"])
-    except (OSError, httpx.HTTPError) as error:
+    except (OSError, httpx2.HTTPError) as error:
         return f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
     return None
