@@ -55,10 +55,10 @@ COMPILED_STEP_SIZE: Digests = {
 COMPILED_ORACLES: Digests = {
     VectorSet: {"lmo_rows": "64db8fea"},
     NormBall: {"r": "ad12af94"},
-    sets.L1: {"_find_vertex": "c95c3f6d"},
+    sets.L1: {"_find_vertex": "6777f765"},
     sets.L2: {"_find_vertex": "87b68a2a"},
     sets.Linf: {"_find_vertex": "4e86bb61"},
-    sets.KSparsePolytope: {"_find_vertex": "9e75af94", "_resolve_k": "2fc37ebc"},
+    sets.KSparsePolytope: {"_find_vertex": "4173486e", "_resolve_k": "2fc37ebc"},
 }
 """The methods of the sets that it replaces."""
 

@@ -32,6 +32,8 @@ def find_largest(g: Tensor, k: int | None = None) -> Tensor:
     On a CPU, `topk` and `argmax` are several times slower than `amax`. So the entries are divided into groups, and only
     the groups with the largest maxima are searched.
     """
+    if k is None and g.is_cpu and g.dtype in (torch.float32, torch.float64):  # numpy's `argmax` is vectorized
+        return torch.from_numpy(np.abs(g.detach().numpy()).argmax(1, keepdims=True))
     magnitude = g.abs()
     count = k or 1
     num_groups = g.shape[1] // _GROUP_SIZE
