@@ -34,7 +34,7 @@ from gossipsim.engines.tracing.objectives import TracedObjectives
 from gossipsim.models.variable import NodeVariable, Variable
 from gossipsim.optim.constraints import OracleSet
 from gossipsim.optim.stacking import EXACT_DTYPES, EXACT_SETS
-from gossipsim.spec.introspection.python_code import CodeReport, is_built_in
+from gossipsim.spec.introspection.python_code import CodeReport, get_package, is_built_in
 from gossipsim.tasks.functions import Array, FunctionTask, NodeObjective
 from gossipsim.utils.torch_private import step_without_hooks
 from gossipsim.utils.trees import Tree, clone_tensors
@@ -56,12 +56,14 @@ class FunctionEngine(StackedEngine):
     Args:
         shares_backward: Whether all functions may run before the first backward pass. They must not reuse memory then.
         may_trace: Whether the functions may be traced.
+        may_draw: Whether their code names a way to draw numbers, or has parts that were not read. Otherwise functions
+            of numpy are watched for draws only at records, since that takes as long as a small gradient.
     """
 
     name = "functions"
     is_layout_invariant = True
 
-    def __init__(self, context: EngineContext, *, shares_backward: bool, may_trace: bool) -> None:
+    def __init__(self, context: EngineContext, *, shares_backward: bool, may_trace: bool, may_draw: bool) -> None:
         rows = range(len(context.ids))
         super().__init__(context, [rows])
         assert isinstance(context.task, FunctionTask)
@@ -69,6 +71,7 @@ class FunctionEngine(StackedEngine):
         self._objectives = [context.task.objectives[owner] for owner in owners]
         self._owners = dict(zip(context.ids, owners, strict=True))
         self._may_trace = may_trace
+        self._guards_every_call = may_draw
         self._takes_numpy = False
         self._shape = len(rows), *context.layout.shapes[0]
         self._shares_backward = shares_backward
@@ -234,9 +237,10 @@ class FunctionEngine(StackedEngine):
                 if not watch.direct_rounds:
                     return traced.evaluate(X, batch, G)
         batches = [None] * len(X) if positions is None else list(positions)
-        with self._forbid_random_draws(), torch.set_grad_enabled(G is not None):
-            if self._takes_numpy:
+        if self._takes_numpy:
+            with self._forbid_random_draws() if needs_losses or self._guards_every_call else nullcontext():
                 return self._call_numpy(X, batches, G, needs_losses=needs_losses)
+        with self._forbid_random_draws(), torch.set_grad_enabled(G is not None):
             return self._call_torch(X, batches, G)
 
     def _find_traces(self, batch_size: int | None) -> TracedObjectives | None:
@@ -332,6 +336,12 @@ def find_function_refusal(recipe: NodeConfig, code: CodeReport) -> Refusal | Non
         "equal bits are not known for the set": not sets <= {*EXACT_SETS, OracleSet},
     }
     return next((Refusal(reason) for reason, applies in reasons.items() if applies), None)
+
+
+def may_draw_numbers(code: CodeReport) -> bool:
+    """Whether functions may draw from a global generator, judging by their code."""
+    # Reading reports the generators of numpy and Python as unknown code, but not that of torch.
+    return code.unknown is not None or any(get_package(value) == "torch" for value in code.objects.values())
 
 
 def has_own_samples(context: EngineContext, task: FunctionTask) -> bool:

@@ -28,7 +28,7 @@ from gossipsim.engines.fast import (
     try_faster_kernels,
 )
 from gossipsim.engines.features import PRIVACY_REASON, RunProfile
-from gossipsim.engines.functions import FunctionEngine, find_function_refusal, has_own_samples
+from gossipsim.engines.functions import FunctionEngine, find_function_refusal, has_own_samples, may_draw_numbers
 from gossipsim.engines.joint_steps import gains_from_joint_steps
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
@@ -171,7 +171,9 @@ def _plan_functions(request: Request) -> Plan | Refusal:
         return Plan(LoopEngine, "loop", refusal.reason)
     may_trace = request.recipe.may_trace and all(objective.is_differentiable_in_torch for objective in task.objectives)
     shares_backward = code.unknown is None and code.autograd_function is None
-    make = partial(FunctionEngine, shares_backward=shares_backward, may_trace=may_trace)
+    make = partial(
+        FunctionEngine, shares_backward=shares_backward, may_trace=may_trace, may_draw=may_draw_numbers(code)
+    )
     return Plan(
         make, "functions", "traced if possible, equal up to rounding" if may_trace else "bitwise identical to the loop"
     )
