@@ -53,7 +53,6 @@ class Engine(ABC):
     Attributes:
         name: "loop", "stacked", "closed", "fast" or "functions".
         is_layout_invariant: Whether results for a node depend on that node alone, on every process.
-            Only then do evaluations use :meth:`compute_objectives`.
         shares_models: Whether several nodes share a model and an optimizer, so there are no individual nodes.
         autograd_reason: Why a compiled engine has used autograd for a hosted node, or None.
         separation_reason: Why each node of an engine with compiled layers has a model of its own, or None.
@@ -155,7 +154,7 @@ class Engine(ABC):
     ) -> torch.Tensor | None:
         """The nodes' objectives on their shards, all at one row (d,): (n,).
 
-        None if the engine cannot evaluate them at once.
+        None if the engine cannot evaluate them at once, with bits that depend only on each node.
 
         Args:
             max_samples: Maximum number of samples per node and forward pass.

@@ -82,7 +82,7 @@ class TrainObjective:
     def _evaluate_smooth_part(self, row: torch.Tensor, *, gradient: bool) -> tuple[float, torch.Tensor | None]:
         engine = self._nodes.engine
         G = torch.zeros_like(self._nodes.X) if gradient else None
-        at_once = engine.is_layout_invariant and self._shards is self._plan.shards
+        at_once = self._shards is self._plan.shards
         # A user's function may make only some processes leave the shortcut, so what is collective comes first.
         may_disagree = self._world.size > 1 and self._nodes.recipe.user_code
         if may_disagree:

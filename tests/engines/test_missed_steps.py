@@ -10,7 +10,9 @@ import torch
 from torch import nn
 from torch.optim import SGD, Adagrad, Adam, lr_scheduler
 
+import gossipsim as gs
 from gossipsim import testing
+from gossipsim.engines.fast.objectives import ShardObjectives
 from gossipsim.optim import Muon, StochasticFrankWolfe, constraints
 from tests import helpers
 from tests.engines.small import build_nodes, mlp
@@ -86,3 +88,19 @@ def make_config(name, **strategy):
 @pytest.mark.parametrize("name", STORED_OPTIMIZERS)
 def test_local_epochs_do_not_depend_on_the_number_of_processes_or_on_interruptions(name):
     assert testing.resume(make_config(name, local_epochs=1), hosted=((2, "auto"), (1, "auto"), (3, "auto")))
+
+
+def test_clients_are_evaluated_together_with_the_loss_of_plain_pytorch(in_tmp_path, monkeypatch):
+    calls, compute = [], ShardObjectives.compute
+    monkeypatch.setattr(ShardObjectives, "compute", lambda *args: calls.append(1) or compute(*args))
+    stream = torch.Generator().manual_seed(0)
+    inputs, labels = torch.randn(40, 6, generator=stream), torch.randint(3, (40,), generator=stream)
+    shards = list(torch.arange(40).split([7, 7, 12, 14]))
+    model = torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.ReLU(), torch.nn.Linear(8, 3))
+    data = gs.per_node([(inputs[shard], labels[shard]) for shard in shards])
+    strategy = gs.strategies.FedAvg(local_steps=1, participation=0.5)
+    (run,) = gs.train(model, data, strategy=strategy, batch_size=4, steps=2).runs
+    with torch.no_grad():
+        losses = [torch.nn.functional.cross_entropy(run.model()(inputs[shard]), labels[shard]) for shard in shards]
+    assert calls
+    assert run.last["train_loss"] == pytest.approx(float(torch.stack(losses).mean()), rel=1e-5)

@@ -3,8 +3,9 @@
 Small feed-forward networks become machine code:
 
     tracing    reads the layers from a model's `forward`, if its code does nothing else
-    layers     record their forward and backward passes on a `tape`, as calls of `kernels` and `pointwise`
+    layers     record their forward and backward passes on a `tape`, as calls of `kernels`
     network    replays these calls for each node
+    objectives the losses of many shards, for evaluations
     engine     connects them to the nodes, and appends the calls of the optimizer
 
 Other convolutional networks keep autograd, with the faster kernels of `convolutional`, `winograd` and `group_norm`.

@@ -18,6 +18,7 @@ from gossipsim.engines.accumulation import LossTerm
 from gossipsim.engines.base import UNFIT_BATCH, EngineContext
 from gossipsim.engines.fast.frank_wolfe import CompiledFrankWolfe, has_frank_wolfe_kernels
 from gossipsim.engines.fast.network import MAX_COMPILED_BATCH, CompiledModel, make_rows_contiguous
+from gossipsim.engines.fast.objectives import ShardObjectives
 from gossipsim.engines.fast.steps import HAS_FUSED_ROUNDING, KERNEL_OPTIONS, CompiledStep
 from gossipsim.engines.fast.tape import Call
 from gossipsim.engines.finiteness import Cause, is_finite
@@ -35,15 +36,8 @@ from gossipsim.engines.stacked.engine import (
 )
 from gossipsim.engines.support import UNEQUAL_BATCHES, Unstackable
 from gossipsim.spec.introspection.structure import ModelWatch, describe_structure, describe_value
-from gossipsim.tasks.closed_form import Criterion
 from gossipsim.utils.progress import note_progress
 from gossipsim.utils.trees import Tree
-
-KEPT_SHARD_BYTES = 1 << 22
-"""Size of the hosted shards up to which a copy in the order of the nodes is kept for evaluations."""
-
-ShardPart = tuple[slice, float, tuple[Tensor, Tensor]]
-"""Some nodes, a share of their shards, and these samples: inputs and targets, (nodes, samples, ...) each."""
 
 
 class CompiledEngine(StackedEngine):
@@ -57,7 +51,7 @@ class CompiledEngine(StackedEngine):
         block_ranges = split_into_blocks(context.batches.sizes, BLOCK_BYTES // node_bytes)
         super().__init__(context, block_ranges)
         self._network, self._gradient = network, torch.empty_like(context.X[0])
-        self._shard_parts: list[ShardPart] | None = None
+        self._objectives = ShardObjectives(network, context.train)
         self._steps = list(map(self._compile_step, self.blocks))
 
     def _compile_step(self, block: Block) -> CompiledStep | CompiledFrankWolfe | None:
@@ -125,22 +119,7 @@ class CompiledEngine(StackedEngine):
     def compute_objectives(
         self, row: Tensor, shards: Sequence[Tensor], max_samples: int, G: Tensor | None = None
     ) -> Tensor | None:
-        form, l2 = self._network.form, self._network.l2
-        if G is not None or form is None or (isinstance(form, Criterion) and form.sums):  # a sum depends on the parts
-            return None
-        inputs = self._context.train.inputs
-        if self._shard_parts is None and sum(map(len, shards)) * inputs[:1].nbytes <= KEPT_SHARD_BYTES:
-            self._shard_parts = list(self._gather_shards(shards, max_samples))
-        totals = np.zeros(len(shards))
-        for rows, share, batch in self._shard_parts or self._gather_shards(shards, max_samples):
-            totals[rows] += self._network.losses(row, *batch).numpy().astype(np.float64) * share
-        return torch.from_numpy(totals) + l2 / 2 * row.double().square().sum() if l2 else torch.from_numpy(totals)
-
-    def _gather_shards(self, shards: Sequence[Tensor], max_samples: int) -> Iterator[ShardPart]:
-        lengths = np.array([len(shard) for shard in shards])
-        for rows in split_into_blocks(lengths, max_samples // int(lengths.max())):
-            for index in torch.split(torch.stack([shards[k] for k in rows]), max_samples, dim=1):
-                yield slice(rows.start, rows.stop), index.shape[1] / lengths[rows.start], self._gather_samples(index)
+        return self._objectives.compute(row, shards, max_samples) if G is None else None
 
     def _step_block(self, block: Block, step: CompiledStep | CompiledFrankWolfe, G: Tensor) -> None:
         tensors = step.begin(G)
@@ -202,7 +181,16 @@ class CompiledLoopEngine(LoopEngine):
     def __init__(self, context: EngineContext, network: CompiledModel, separation_reason: str | None = None) -> None:
         self._network = network
         self.separation_reason = separation_reason
+        self._objectives = ShardObjectives(network, context.train)
         self._build_nodes(context)
+
+    def compute_objectives(
+        self, row: Tensor, shards: Sequence[Tensor], max_samples: int, G: Tensor | None = None
+    ) -> Tensor | None:
+        # The user's augmentation may make only some processes give up their shared model.
+        if G is not None or not self._is_shared or self._context.augment.custom:
+            return None
+        return self._objectives.compute(row, shards, max_samples)
 
     def _build_nodes(self, context: EngineContext) -> None:
         super().__init__(context)

@@ -352,10 +352,6 @@ class StackedEngine(Engine):
             block.batch, block.node_batches = (inputs, targets), []
         return block.batch
 
-    def _gather_samples(self, index: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Inputs and targets, (n, batch, ...) each, for indices (n, batch), aligned for every node."""
-        return _split_among_nodes(self._context.train.take(index.reshape(-1)), len(index))
-
     def _count_gradients(self, rows: range, inputs: torch.Tensor) -> None:
         """Counts the gradients of some nodes on their stacked inputs."""
         self.gradient_evals += len(rows)
