@@ -6,6 +6,7 @@ it does not import torch, and trains nothing.
 
 Reading
     reading             an experiment as `Results`
+    study               the interface through which views read it
     cells               runs, and the cells of their seeds
     recorded_run        the interface through which metrics read a run
     coordinates         the settings of a cell
@@ -52,6 +53,7 @@ Caveats
 
 Tables
     tables              results.csv, results_mean.csv and exports
+    csv_format          rows as CSV
     numbers             numbers as text
     long_format         one row per number
 

@@ -19,10 +19,11 @@ from gossipsim.results.frontier import read_cost
 from gossipsim.results.lead import Lead, choose_lead, choose_primary_metric
 from gossipsim.results.metrics import COST_COUNTERS, Mode, is_error
 from gossipsim.results.races import choose_error_race, choose_race
-from gossipsim.results.reading import Results, select_shown
+from gossipsim.results.reading import Results
 from gossipsim.results.recorded_run import is_isolated
 from gossipsim.results.run_metrics import find_metric
 from gossipsim.results.statistics import LEVEL, ROUNDING, Comparison, Summary, adjust_holm, compare, compute_p_beyond
+from gossipsim.results.study import select_shown
 from gossipsim.results.targets import parse_cost
 from gossipsim.spec.build import is_spec
 from gossipsim.utils.containers import flatten_nested

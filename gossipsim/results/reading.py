@@ -40,7 +40,6 @@ from gossipsim.results.labels import Label
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.lock import is_locked, read_lock_holders
 from gossipsim.results.long_format import Records, iter_long_rows
-from gossipsim.results.matching import resolve_within
 from gossipsim.results.metrics import (
     COUNTERS,
     RECORDED_COUNTERS,
@@ -66,6 +65,7 @@ from gossipsim.results.selection import (
 )
 from gossipsim.results.short_labels import LabelCache, select_by_any_label, shorten_labels
 from gossipsim.results.states import RESULT_STATES
+from gossipsim.results.study import select_shown
 from gossipsim.results.targets import name_cost_column, parse_cost, target_columns
 from gossipsim.results.versions import describe_version_differences
 from gossipsim.results.within_round import infer_marks
@@ -74,11 +74,11 @@ from gossipsim.spec.config import Figure
 from gossipsim.spec.config.shipped import RESULTS_PREFIX, find_builtin_results
 from gossipsim.spec.introspection.own_code import iter_class_paths
 from gossipsim.spec.stored_paths import GIVEN
-from gossipsim.utils.containers import get_nested, group_by, split_names
+from gossipsim.utils.containers import get_nested, group_by
 from gossipsim.utils.freed_memory import reduce_garbage_collection
 from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.processes import Process
-from gossipsim.utils.spelling import PYTHON, spell_option, use_spelling
+from gossipsim.utils.spelling import PYTHON, use_spelling
 from gossipsim.utils.waiting import is_terminal
 
 _START_SECONDS = 30.0
@@ -360,10 +360,9 @@ class Results:
 
         If the entries of `method` differ in their strategy, it states that, too. It is "" if neither applies.
         """
-        from gossipsim.results.report.strategies import describe_strategies
         from gossipsim.results.report.tuning import describe_protocol
 
-        return f"{describe_protocol(self)} {describe_strategies(self)}".strip()
+        return describe_protocol(self)
 
     def compare(self, metric: str, baseline: Baseline) -> Any:
         """Compares each of the :attr:`winners` with the baseline that has the same swept settings, paired by seed.
@@ -701,24 +700,6 @@ def _join_results(parts: list[Results], *, assume_equal: bool) -> Results:
             joined = replace(joined, rank_by=part.rank_by, _is_rank_by_implied=part._is_rank_by_implied)
             break
     return replace(joined, runs=_keep_rank_by(runs, parts, joined.rank_by))
-
-
-def select_shown(results: Results, *, candidates: bool = False) -> Results:
-    """The winners. If there are none, or on request, the candidates on the seeds that they share."""
-    if results.winners.runs and not candidates:
-        return results.winners
-    runs = [run for run in results.runs if run.stage != "final"] or results.runs
-    return replace(results, runs=runs, sources=[results])
-
-
-def override_within(results: Results, within: str | Sequence[str] | None) -> Results:
-    """The same results with the `within` of one view; unchanged for None. Raises ValueError for an unknown name."""
-    if within is None:
-        return results
-    try:
-        return replace(results, within=resolve_within(split_names(within), results.runs))
-    except ValueError as error:
-        raise ValueError(f"{spell_option('within')}: {error}") from None
 
 
 def _keep_rank_by(runs: list[Run], parts: Sequence[Results], rank_by: str | None) -> list[Run]:

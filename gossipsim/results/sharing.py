@@ -17,6 +17,7 @@ from gossipsim.results.private_paths import hide_paths, hide_paths_in_code
 from gossipsim.results.reading import Results, load
 from gossipsim.results.run_record import RunRecord
 from gossipsim.results.states import FINAL_STATES, RESULT_STATES
+from gossipsim.results.study import Study
 from gossipsim.spec.caller import warn_caller
 from gossipsim.spec.config.runs import hash_json
 from gossipsim.utils.named_warnings import WarningText
@@ -39,7 +40,7 @@ def is_running(results: Results) -> bool:
     return any(RunRecord.read_or_empty(run.directory).launcher for run in running)
 
 
-def format_progress(results: Results) -> str:
+def format_progress(results: Study) -> str:
     """The progress of a running sweep, as text."""
     ended = sum(run.status in FINAL_STATES for run in results.runs)
     text = f"{ended} of {len(results.runs)} runs have ended"

@@ -33,21 +33,23 @@ class LabelCache:
     """The work of :func:`shorten_labels` on one `Results`, which a script may plot or select from many times."""
 
     labels: ShortLabels | None = None  # only for a whole experiment
-    shortened: _HasRuns | None = None
+    shortened: LabeledRuns | None = None
 
 
-class _HasRuns(Protocol):
+class LabeledRuns(Protocol):
+    """The part of an experiment's results that short labels depend on."""
+
     @property
     def runs(self) -> Sequence[Run]: ...
 
     @property
-    def sources(self) -> Sequence[_HasRuns]: ...
+    def sources(self) -> Sequence[LabeledRuns]: ...
 
     @property
     def _label_cache(self) -> LabelCache: ...
 
 
-def shorten_labels[Results: _HasRuns](results: Results) -> Results:
+def shorten_labels[Results: LabeledRuns](results: Results) -> Results:
     """The results with short labels. The whole experiment decides them, so `where` changes none."""
     cache = results._label_cache
     if cache.shortened is None:
@@ -64,7 +66,7 @@ def shorten_run_labels(runs: Sequence[Run]) -> list[Run]:
     return _relabel_runs(runs, short_labels)
 
 
-def restore_label(results: _HasRuns, name: str, label: Any) -> Any:
+def restore_label(results: LabeledRuns, name: str, label: Any) -> Any:
     """The stored form of a label that views show for the setting `name`. Any other value is unchanged."""
     runs = shorten_labels(results).runs
     try:
@@ -76,14 +78,14 @@ def restore_label(results: _HasRuns, name: str, label: Any) -> Any:
     return get_full_label(runs[0], path, label) if runs else label
 
 
-def select_by_any_label(results: _HasRuns, name: str, wanted: Any) -> list[Run]:
+def select_by_any_label(results: LabeledRuns, name: str, wanted: Any) -> list[Run]:
     """:func:`select_runs`, where a short label counts if no stored label or class has its text."""
     with suppress(ValueError):
         return select_runs(results.runs, name, wanted)
     return select_runs(results.runs, name, restore_label(results, name, wanted))
 
 
-def _find_labels(results: _HasRuns) -> ShortLabels:
+def _find_labels(results: LabeledRuns) -> ShortLabels:
     """The short labels of the whole experiment; none if it is already shortened."""
     whole = results
     while len(whole.sources) == 1:

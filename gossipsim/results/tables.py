@@ -1,18 +1,16 @@
 """Tables of an experiment: results.csv (runs), results_mean.csv (cells), summary.json, exports in long format."""
 
-import csv
 import io
-import json
 import shlex
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from gossipsim.results.cells import Run
+from gossipsim.results.csv_format import format_csv, to_csv_value
 from gossipsim.results.files import LABELS, write_bytes, write_json, write_text
-from gossipsim.results.labels import Label
 from gossipsim.results.long_format import Records, Row, list_long_columns
 from gossipsim.results.metrics import WITHIN_ROUND, is_number
 from gossipsim.results.reading import Results, load_whole
@@ -71,33 +69,6 @@ def _summary_to_columns(name: str, summary: Summary | None) -> dict[str, float]:
         return {}
     statistics = {f"{name}_mean": summary.mean, f"{name}_std": summary.std, f"{name}_ci95": summary.ci95}
     return {column: value for column, value in statistics.items() if value is not None}
-
-
-def format_csv(columns: Sequence[str], rows: Iterable[Mapping[str, Any]]) -> str:
-    """RFC 4180; floats as repr, blank if absent, nested values as JSON.
-
-    Text that a spreadsheet would evaluate, such as ``=1+1``, gets a leading space. Every entry needs a column.
-    """
-    text = io.StringIO()
-    writer = csv.writer(text)
-    writer.writerow(columns)
-    known = set(columns)
-    for row in rows:
-        assert row.keys() <= known, f"no column for {sorted(row.keys() - known)}"
-        writer.writerow([_escape_formula(to_csv_value(row[column])) if column in row else "" for column in columns])
-    return text.getvalue()
-
-
-def _escape_formula(value: str | int | float) -> str | int | float:
-    return f" {value}" if isinstance(value, str) and value.startswith(("=", "+", "-", "@")) else value
-
-
-def to_csv_value(value: Any) -> str | int | float:
-    """Numbers and text unchanged, anything else as JSON."""
-    if isinstance(value, Label):
-        value = value.value
-    is_scalar = isinstance(value, str) or is_number(value)
-    return value if is_scalar else json.dumps(value, ensure_ascii=False, sort_keys=True)
 
 
 def _build_summary(results: Results) -> dict[str, Any]:

@@ -37,7 +37,6 @@ OWNERS = {
 """Libraries that only these packages may import."""
 
 LATER_IMPORTS = {
-    "gossipsim.results.reading": "gossipsim.results.report.",
     "gossipsim.spec.given": "gossipsim.spec.objects.",
     "gossipsim.spec.locate": "gossipsim.spec.given",
     "gossipsim.tasks.dataset": "gossipsim.tasks.fitting",

@@ -211,7 +211,7 @@ def test_graph_is_named_by_the_parameter_that_varies():
         )
         for p in (0.03, 0.1)
     ]
-    assert Styles.from_results(make_results(*runs, swept=[path])).names("topology") == ["p=0.03", "p=0.1"]
+    assert Styles.from_cells(make_results(*runs, swept=[path]).cells).names("topology") == ["p=0.03", "p=0.1"]
 
 
 def test_colors_follow_the_chosen_setting():

@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 
 from gossipsim.results import Results, load
+from gossipsim.results.csv_format import format_csv
 from gossipsim.results.metrics import higher_is_better
-from gossipsim.results.tables import format_csv, mean_table, write_tables
+from gossipsim.results.tables import mean_table, write_tables
 from tests.results import fake_experiment
 
 DIVERGED = ("MLP", "SGD", "nodes=8, cycle_graph", 1)

@@ -69,10 +69,11 @@ def report(
     from gossipsim.results import load
     from gossipsim.results.archive import is_from_archive
     from gossipsim.results.lock import is_locked
-    from gossipsim.results.reading import override_within, resolve_experiment
+    from gossipsim.results.reading import resolve_experiment
     from gossipsim.results.report import write_readme
     from gossipsim.results.run_metrics import find_metric
     from gossipsim.results.sharing import copy_records
+    from gossipsim.results.study import override_within
     from gossipsim.results.tables import write_tables
 
     with exit_on_error(FileNotFoundError, ValueError):

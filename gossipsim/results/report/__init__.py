@@ -35,6 +35,7 @@ Outputs
     page/              the HTML report
     citations/         what to cite
     provenance         the command, the key and the version
+    readme             the README.md of an experiment
 """
 
 from collections.abc import Callable
@@ -43,11 +44,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from gossipsim.results import Results, Run, write_text
+from gossipsim.results.cells import Run
+from gossipsim.results.files import write_text
 from gossipsim.results.matching import run_matches
 from gossipsim.results.private_paths import hide_paths
-from gossipsim.results.reading import load_whole
-from gossipsim.results.report.provenance import Provenance, write_readme
+from gossipsim.results.reading import Results, load_whole
+from gossipsim.results.report.provenance import Provenance
+from gossipsim.results.report.readme import write_readme
 from gossipsim.results.rivals import is_comparable
 from gossipsim.results.run_metrics import find_metric
 from gossipsim.spec.caller import warn_caller

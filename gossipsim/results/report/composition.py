@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from gossipsim.results import Cell, Results, Run
-from gossipsim.results.cells import build_grid
+from gossipsim.results.cells import Cell, Run, build_grid
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Coordinates, Grid, is_name
 from gossipsim.results.labels import Label
 from gossipsim.results.numbers import format_budget
@@ -36,10 +35,6 @@ class Composition:
     groups: dict[str, str]
     optimizers: dict[str, str]
     grid: Grid
-
-    @classmethod
-    def from_results(cls, results: Results) -> Composition:
-        return cls.from_cells(results.cells)
 
     @classmethod
     def from_cells(cls, cells: Sequence[Cell]) -> Composition:

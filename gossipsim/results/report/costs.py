@@ -2,10 +2,10 @@
 
 from collections.abc import Mapping, Sequence
 
-from gossipsim.results import Cell, summarize
-from gossipsim.results.cells import label_metric
+from gossipsim.results.cells import Cell, label_metric
 from gossipsim.results.report.tables import TRAIN_SECONDS, Entry, Row, Table
 from gossipsim.results.run_metrics import resolve_metric
+from gossipsim.results.statistics import summarize
 from gossipsim.results.targets import target_columns
 
 

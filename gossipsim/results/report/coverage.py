@@ -2,19 +2,19 @@
 
 from collections.abc import Sequence
 
-from gossipsim.results import Cell, Results, Run
 from gossipsim.results.caveats import explain_missing_metric
-from gossipsim.results.cells import build_grid, find_rank_by
+from gossipsim.results.cells import Cell, Run, build_grid, find_rank_by
 from gossipsim.results.contest import Contest
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.races import get_task_and_model
 from gossipsim.results.report.labels import join_names
 from gossipsim.results.report.opening import Opening, choose_opening
 from gossipsim.results.report.standings import Standing, list_standings
+from gossipsim.results.study import Study
 from gossipsim.utils.containers import group_by
 
 
-def find_other_leader(results: Results, run: Run) -> Cell | None:
+def find_other_leader(results: Study, run: Run) -> Cell | None:
     """The cell that the headline puts first under a run's condition; None if the run's own cell is as good."""
     section = run.labels["task"], run.labels["model"]
     cells = [cell for cell in results.winners.cells if get_task_and_model(cell) == section]

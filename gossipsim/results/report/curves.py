@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.results import Cell, Run
 from gossipsim.results.arrival import is_at_rounding
+from gossipsim.results.cells import Cell, Run
 from gossipsim.results.metrics import (
     COST_AXES,
     DERIVED_COUNTERS,

@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from gossipsim.results import Cell
+from gossipsim.results.cells import Cell
 from gossipsim.results.contest import Doubt, Reason, doubt_comparison
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.effects import Margin, PairTests, run_pair_tests

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from gossipsim.results import Cell
+from gossipsim.results.cells import Cell
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.report.composition import ONE_NODE, Composition
 from gossipsim.results.report.style import Styles

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Collection, Iterable, Sequence
 
-from gossipsim.results import Cell
 from gossipsim.results.cells import (
+    Cell,
     clamp_summary,
     get_metric,
     has_negative_error,

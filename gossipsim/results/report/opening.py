@@ -26,8 +26,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from gossipsim.results import Cell
-from gossipsim.results.cells import build_grid, get_metric
+from gossipsim.results.cells import Cell, build_grid, get_metric
 from gossipsim.results.coordinates import TOPOLOGY, Grid
 from gossipsim.results.lead import Lead, choose_metric, name_figure_metric
 from gossipsim.results.matching import select_figure_cells

@@ -5,13 +5,12 @@ import textwrap
 from collections.abc import Callable, Collection
 from html import escape
 
-from gossipsim.results import Results
 from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import format_seeds, format_verdicts, mark_cut_round
 from gossipsim.results.lead import MAX_TERMINAL_METRICS, choose_lead, select_terminal_metrics
 from gossipsim.results.metrics import format_label
-from gossipsim.results.reading import select_shown
 from gossipsim.results.report.tables import Text, build_cell_table
+from gossipsim.results.study import Study, select_shown
 from gossipsim.utils.text_table import Column, fit_table, is_shown
 
 _STAR = "*: significantly better than each of its rivals."
@@ -28,7 +27,7 @@ class Overview:
         errors: For each row, the first error of its runs, or "".
     """
 
-    def __init__(self, results: Results, *, ends_command: bool = False) -> None:
+    def __init__(self, results: Study, *, ends_command: bool = False) -> None:
         self._cells = select_shown(results).cells
         self._title: Callable[[str], str] = format_label if ends_command else str
         self._lead = lead = choose_lead(self._cells, figures=results.figures)

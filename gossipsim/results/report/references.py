@@ -3,8 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from gossipsim.results import Cell
-from gossipsim.results.cells import build_grid
+from gossipsim.results.cells import Cell, build_grid
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.metrics import COUNTERS
 from gossipsim.results.recorded_run import has_one_node

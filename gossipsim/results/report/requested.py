@@ -6,15 +6,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from gossipsim.results import Results
 from gossipsim.results.baselines import FRONTIER, Baseline, Difference, compare_with_baseline, compare_with_frontier
 from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import Cell
 from gossipsim.results.contest import Contest
 from gossipsim.results.coordinates import format_setting
+from gossipsim.results.csv_format import format_csv
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.numbers import Spread, format_comparison
-from gossipsim.results.reading import override_within
 from gossipsim.results.report.provenance import format_count
 from gossipsim.results.report.tables import (
     Row,
@@ -36,7 +35,7 @@ from gossipsim.results.report.typesetting import (
 from gossipsim.results.rivals import get_contest_mode
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.short_labels import restore_label, select_by_any_label, shorten_labels
-from gossipsim.results.tables import format_csv
+from gossipsim.results.study import Study, override_within
 from gossipsim.spec.caller import ExperimentWarning
 from gossipsim.utils.containers import group_by, split_names
 from gossipsim.utils.named_warnings import WarningText, issue_warning
@@ -48,7 +47,7 @@ Names = str | Sequence[str] | None
 
 
 def format_table(
-    results: Results,
+    results: Study,
     form: Literal["text", "markdown", "latex", "csv"],
     metrics: Names = None,
     rows: Names = None,
@@ -89,7 +88,7 @@ def format_table(
 class _Request:
     """The selected cells, and the arguments of :func:`format_table` that shape their tables."""
 
-    results: Results
+    results: Study
     cells: list[Cell]
     lead: Lead
     metrics: Names
@@ -126,7 +125,7 @@ def _build_csv_tables(request: _Request, baseline: Baseline | None) -> list[Tabl
     return request.build_tables(names, "csv", with_units=False)
 
 
-def _select_cells(results: Results, where: Sequence[str]) -> list[Cell]:
+def _select_cells(results: Study, where: Sequence[str]) -> list[Cell]:
     if not results.winners.runs:
         raise ValueError(f"{results.directory}: no winner of the tuning has a result yet")
     return filter_results(results.winners, where).cells
@@ -141,7 +140,7 @@ def _choose_scores(cells: Sequence[Cell], lead: Lead, *, for_programs: bool) -> 
     return lead.scores
 
 
-def _require_single_metric(results: Results, names: Sequence[str]) -> None:
+def _require_single_metric(results: Study, names: Sequence[str]) -> None:
     if len(names) > 1 or any(_is_text_column(results.winners, name) for name in names):
         given = spell_option("metrics", ",".join(names))
         raise ValueError(f"{given}: with {spell_option('columns')}, give a single metric")
@@ -171,7 +170,7 @@ def _convert_to_percent(tables: Sequence[Table]) -> list[Table]:
     return converted
 
 
-def _format_csv(results: Results, tables: Sequence[Table], baseline: Baseline | None) -> str:
+def _format_csv(results: Study, tables: Sequence[Table], baseline: Baseline | None) -> str:
     if baseline is None:
         return table_to_csv(*tables)
     table = tables[0]
@@ -181,12 +180,12 @@ def _format_csv(results: Results, tables: Sequence[Table], baseline: Baseline | 
     return _differences_to_csv(_compare_cells(results, table, metric, baseline), 100 if metric in table.percent else 1)
 
 
-def _tabulate_tests(results: Results, table: Table, baseline: Baseline) -> Iterator[Table]:
+def _tabulate_tests(results: Study, table: Table, baseline: Baseline) -> Iterator[Table]:
     for metric in dict.fromkeys(table.metrics):
         yield _tabulate_differences(_compare_cells(results, table, metric, baseline), table, metric, baseline)
 
 
-def list_differences(results: Results, metric: str, baseline: Baseline) -> list[dict[str, Any]]:
+def list_differences(results: Study, metric: str, baseline: Baseline) -> list[dict[str, Any]]:
     """The rows of :meth:`Results.compare`."""
     if _is_text_column(results, metric):
         raise ValueError(f"{metric!r} is not a metric; there are {', '.join(results.metrics)}")
@@ -209,7 +208,7 @@ def list_differences(results: Results, metric: str, baseline: Baseline) -> list[
     return [each.to_row() for each in differences]
 
 
-def _compare_cells(results: Results, table: Table, metric: str, baseline: Baseline) -> list[Difference]:
+def _compare_cells(results: Study, table: Table, metric: str, baseline: Baseline) -> list[Difference]:
     if baseline == "frontier":
         return compare_with_frontier(table.cells, metric, results.directory)
     try:
@@ -222,7 +221,7 @@ def _compare_cells(results: Results, table: Table, metric: str, baseline: Baseli
     return compare_with_baseline(table.cells, metric, stored)
 
 
-def _build_named_table(results: Results, cells: Sequence[Cell], names: Sequence[str]) -> Table:
+def _build_named_table(results: Study, cells: Sequence[Cell], names: Sequence[str]) -> Table:
     results = results.winners
     texts = [name for name in names if _is_text_column(results, name)]
     metrics = [name for name in names if name not in texts]
@@ -233,7 +232,7 @@ def _build_named_table(results: Results, cells: Sequence[Cell], names: Sequence[
     return table
 
 
-def filter_results(results: Results, conditions: Sequence[str]) -> Results:
+def filter_results(results: Study, conditions: Sequence[str]) -> Study:
     """The runs that meet all conditions ``axis=value`` and ``axis!=value`` of the command line."""
     runs = results.runs
     for condition in conditions:
@@ -250,14 +249,14 @@ def filter_results(results: Results, conditions: Sequence[str]) -> Results:
     return replace(results, runs=runs, sources=[results])
 
 
-def _is_text_column(results: Results, name: str) -> bool:
+def _is_text_column(results: Study, name: str) -> bool:
     """Whether a name is a column of results.csv that is no metric, such as `status`."""
     if name in results.metrics or name not in results.columns:
         return False
     return name in results.paths or resolve_metric(name).field == name
 
 
-def _read_column(results: Results, name: str) -> dict[Path, object]:
+def _read_column(results: Study, name: str) -> dict[Path, object]:
     """A column of results.csv, by the directory of each run."""
     return {run.directory: row.get(name, "") for run, row in zip(results.runs, results.table(), strict=True)}
 

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.results import Run
 from gossipsim.results.arrival import POINT_ROUNDING
+from gossipsim.results.cells import Run
 from gossipsim.results.metrics import COST_AXES, is_never_negative, prefers_log_scale
 from gossipsim.results.recorded_run import read_epsilon
 from gossipsim.results.report.curves import Curve

@@ -6,8 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 
-from gossipsim.results import Cell
-from gossipsim.results.cells import build_grid, get_metric, label_metric, list_known_runs
+from gossipsim.results.cells import Cell, build_grid, get_metric, label_metric, list_known_runs
 from gossipsim.results.contest import Contest, Doubt, Ranking, get_ranking_mean
 from gossipsim.results.coordinates import TOPOLOGY, is_name
 from gossipsim.results.effects import measure_margin

@@ -2,16 +2,17 @@
 
 from collections.abc import Sequence
 
-from gossipsim.results import Results, Run
+from gossipsim.results.cells import Cell, Run
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.report.labels import join_words
 from gossipsim.spec.config.names import format_spec
 from gossipsim.utils.containers import group_by
 
 
-def describe_strategies(results: Results) -> str:
+def describe_strategies(cells: Sequence[Cell]) -> str:
     """A sentence such as "FW ran with DeFW; SGD ran with LocalThenGossip."; "" unless the methods differ in that."""
-    runs = [run for run in results.runs if "method" in run.axis_names and run.spec and not has_one_node(run)]
+    runs = [run for cell in cells for run in cell.runs]
+    runs = [run for run in runs if "method" in run.axis_names and run.spec and not has_one_node(run)]
     by_method = group_by(runs, lambda run: run.axis_names["method"])
     by_strategies = group_by(by_method, lambda method: _name_strategies(by_method[method]))
     if len(by_strategies) < 2:

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
-from gossipsim.results import Cell, Results
+from gossipsim.results.cells import Cell
 from gossipsim.results.report.composition import Composition
 from gossipsim.results.rivals import compares_topologies
 from gossipsim.spec.topologies import TOPOLOGIES
@@ -115,10 +115,6 @@ class Styles:
     peers: Sequence[Cell] = ()
     is_panel: bool = False
     metric_index: int = 0
-
-    @classmethod
-    def from_results(cls, results: Results) -> Styles:
-        return cls.from_cells(results.cells)
 
     @classmethod
     def from_cells(cls, cells: Sequence[Cell]) -> Styles:

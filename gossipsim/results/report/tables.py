@@ -12,11 +12,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, astuple, dataclass, field, replace
 from pathlib import Path
 
-from gossipsim.results import Cell, Results, Summary
 from gossipsim.results.budgets import leaves_budget_unspent
 from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cell_names import CellNames
 from gossipsim.results.cells import (
+    Cell,
     build_grid,
     clamp_summary,
     format_seeds,
@@ -56,6 +56,8 @@ from gossipsim.results.rivals import (
     read_condition,
 )
 from gossipsim.results.run_metrics import Metric, find_metric
+from gossipsim.results.statistics import Summary
+from gossipsim.results.study import Study
 from gossipsim.results.targets import find_target, name_cost_column
 from gossipsim.spec.config.names import shorten_paths
 from gossipsim.utils.containers import group_by
@@ -621,7 +623,7 @@ def _is_race_cost(name: str, cells: Sequence[Cell]) -> bool:
     return any(name == name_cost_column(unit, *race.accuracy) for race in races for unit in COST_COUNTERS)
 
 
-def group_by_folder(results: Results, kind: str) -> dict[Path, list[Cell]]:
+def group_by_folder(results: Study, kind: str) -> dict[Path, list[Cell]]:
     """The cells of each task and model, by their folder below `kind`, such as "plots"."""
     groups = group_by(results.cells, lambda cell: cell.runs[0].directory.relative_to(results.directory).parts[1:3])
     return {results.directory / kind / task / model: cells for (task, model), cells in groups.items()}

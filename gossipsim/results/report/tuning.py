@@ -6,14 +6,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from gossipsim.results import Cell, Results, Run, Selection
 from gossipsim.results.cell_names import CellNames
-from gossipsim.results.cells import format_tuned_value, format_tuned_values, get_metric, label_metric
+from gossipsim.results.cells import Cell, Run, format_tuned_value, format_tuned_values, get_metric, label_metric
 from gossipsim.results.metrics import AVERAGED_MODEL, NODE_MODELS
 from gossipsim.results.report.labels import join_words
 from gossipsim.results.report.provenance import format_count
+from gossipsim.results.report.strategies import describe_strategies
 from gossipsim.results.rivals import METHODS
-from gossipsim.results.selection import read_tuned_number
+from gossipsim.results.selection import Selection, read_tuned_number
+from gossipsim.results.study import Study
 from gossipsim.results.targets import parse_cost
 from gossipsim.spec.config.sweep import get_tuned_path
 from gossipsim.utils.containers import group_by
@@ -24,7 +25,12 @@ MAX_LISTED_METHODS = 8
 _PREFIXES = {"optimizer": "", "strategy": "strategy."}  # of parameters, since a method is named after its optimizer
 
 
-def describe_protocol(results: Results) -> str:
+def describe_protocol(results: Study) -> str:
+    """The paragraph of :meth:`gossipsim.results.Results.protocol`."""
+    return f"{_describe_tuning(results)} {describe_strategies(results.cells)}".strip()
+
+
+def _describe_tuning(results: Study) -> str:
     """The values tried, the candidates per method, the metric, the seeds and the winners; "" if nothing is tuned."""
     selections = results.selections
     if not selections:
@@ -55,7 +61,7 @@ def describe_protocol(results: Results) -> str:
     )
 
 
-def _group_methods[T](results: Results, read: Callable[[Selection], T]) -> list[tuple[T, str]]:
+def _group_methods[T](results: Study, read: Callable[[Selection], T]) -> list[tuple[T, str]]:
     """Each value that tuned methods have, with their names; the most frequent first, and none last.
 
     Joined experiments can differ.
@@ -66,7 +72,7 @@ def _group_methods[T](results: Results, read: Callable[[Selection], T]) -> list[
     return sorted(pairs, key=lambda pair: not pair[0])
 
 
-def _find_widening(results: Results, selection: Selection) -> int:
+def _find_widening(results: Study, selection: Selection) -> int:
     """The `widen` of the experiment that a selection comes from."""
     directory = selection.candidates[0].cell.runs[0].directory
     for source in results.sources:
@@ -75,13 +81,13 @@ def _find_widening(results: Results, selection: Selection) -> int:
     return int(results.selection.get("widen") or 0)
 
 
-def _describe_untuned(results: Results) -> str:
+def _describe_untuned(results: Study) -> str:
     names = _name_methods(results)
     untuned = [names[_identify(cell)] for cell in results.cells if cell.tuned is None]
     return f" We did not tune {join_words(untuned)}." if untuned else ""
 
 
-def _describe_search(results: Results, *, is_brief: bool) -> str:
+def _describe_search(results: Study, *, is_brief: bool) -> str:
     """The sentences on the budget and the values tried."""
     counts = {len(selection.candidates) for selection in results.selections}
     budget = format_count(max(counts), "candidate")
@@ -104,7 +110,7 @@ def _describe_search(results: Results, *, is_brief: bool) -> str:
     return text
 
 
-def _describe_choice(results: Results, *, is_brief: bool) -> str:
+def _describe_choice(results: Study, *, is_brief: bool) -> str:
     """The selection rule, followed by the winners; "" if there is no winner yet."""
     names = _name_methods(results)
     rules = []
@@ -140,7 +146,7 @@ def _describe_rule(cell: Cell, metric: str) -> str:
     return f"the {extreme} {label}"
 
 
-def _describe_losses(results: Results) -> str:
+def _describe_losses(results: Study) -> str:
     """Sentences on the reported cells that lack seeds, and on the methods without a winner; "" if there are none."""
     names = _name_methods(results)
     unselected = [_identify(selection.standing) for selection in results.selections if selection.chosen is None]
@@ -167,7 +173,7 @@ def _identify(cell: Cell) -> tuple[str, ...]:
     return tuple(cell.runs[0].method_labels.values())
 
 
-def _name_methods(results: Results) -> dict[tuple[str, ...], str]:
+def _name_methods(results: Study) -> dict[tuple[str, ...], str]:
     """A short name for each method in each setting, such as "SGD with gossip"."""
     cells = [*results.cells, *(selection.standing for selection in results.selections)]
     groups = group_by(cells, lambda cell: (cell.labels["task"], cell.labels["model"], cell.labels["cell"])).values()
@@ -204,7 +210,7 @@ def _format_winner(cell: Cell) -> str:
     )
 
 
-def _list_grids(results: Results, part: str, *, as_ranges: bool) -> list[str]:
+def _list_grids(results: Study, part: str, *, as_ranges: bool) -> list[str]:
     """The values tried for each optimizer, or for each strategy. Settings are named unless all have tried the same."""
     names = _name_methods(results)
     texts = []
@@ -247,7 +253,7 @@ def _list_seeds(seeds: list[int]) -> str:
     return f"seed{'s' * (len(seeds) > 1)} {join_words(list(map(str, seeds)))}"
 
 
-def tabulate_winners(results: Results) -> list[list[str]]:
+def tabulate_winners(results: Study) -> list[list[str]]:
     """Headings, then a row for each tuned parameter of each cell: the winner's value, and all values tried."""
     names = _name_methods(results)
     rows = [["method", "candidates", "parameter", "winner", "values tried"]]
@@ -264,7 +270,7 @@ def tabulate_winners(results: Results) -> list[list[str]]:
     return rows
 
 
-def sweep_candidates(results: Results, name: str, metric: str | None = None) -> Results:
+def sweep_candidates(results: Study, name: str, metric: str | None = None) -> Study:
     """The candidates that tune the parameter `name` by this metric or any, as if their tuned values had been swept.
 
     A cost and the metric of its target count as one, since the metric selects for a method that misses the target.

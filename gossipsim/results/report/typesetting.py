@@ -16,8 +16,9 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from gossipsim.results import Cell, Results, write_text
-from gossipsim.results.files import safe_name
+from gossipsim.results.cells import Cell
+from gossipsim.results.csv_format import format_csv
+from gossipsim.results.files import safe_name, write_text
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.numbers import Spread
 from gossipsim.results.report.composition import Composition
@@ -34,9 +35,9 @@ from gossipsim.results.report.tables import (
     group_by_folder,
     list_main_metrics,
 )
-from gossipsim.results.report.tuning import tabulate_winners
+from gossipsim.results.report.tuning import describe_protocol, tabulate_winners
 from gossipsim.results.rivals import get_contest_mode
-from gossipsim.results.tables import format_csv
+from gossipsim.results.study import Study
 from gossipsim.utils.text import escape_markdown
 from gossipsim.utils.text_table import Column, fit_table
 
@@ -57,7 +58,7 @@ _TIGHT_GAP = 1.2
 _MIN_LABEL_LETTERS = 14  # of a label that wraps
 
 
-def write_paper_tables(results: Results, metric: str | None = None) -> list[Path]:
+def write_paper_tables(results: Study, metric: str | None = None) -> list[Path]:
     """Writes ``tables/<task>/<model>.tex`` and ``.md``: the main metrics of the selected cells.
 
     If settings form a grid, the first two files have the leading metric over it, and ``<model>/<metric>.tex`` has each
@@ -67,7 +68,7 @@ def write_paper_tables(results: Results, metric: str | None = None) -> list[Path
     """
     results = results.winners
     written = []
-    styles, parts = Styles.from_results(results), Composition.from_results(results)
+    styles, parts = Styles.from_cells(results.cells), Composition.from_cells(results.cells)
     origin = f"{results.name}, experiment key {results.key[:12]}"
     for stem, cells in group_by_folder(results, "tables").items():
         settings = list_settings(cells, styles, parts)
@@ -87,7 +88,7 @@ def write_paper_tables(results: Results, metric: str | None = None) -> list[Path
             for suffix, text in ((".tex", latex), (".md", format_markdown(table))):
                 written.append(path.with_name(path.name + suffix))  # with_suffix would take part of a name with a dot
                 write_text(written[-1], text)
-    if protocol := results.protocol():
+    if protocol := describe_protocol(results):
         texts = {"protocol.tex": escape_latex(protocol), "protocol.md": escape_markdown(protocol)}
         if results.selections:
             winners = tabulate_winners(results)

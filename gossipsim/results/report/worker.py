@@ -4,7 +4,7 @@ import json
 import sys
 from dataclasses import replace
 
-from gossipsim.results import load
+from gossipsim.results.reading import load
 from gossipsim.results.report import Provenance, hide_paths_in_labels
 from gossipsim.results.report.figures.draw import digest_contents, open_drawings
 from gossipsim.results.report.figures.workers import serve

@@ -27,6 +27,6 @@ def read_section(results, metric=None):
 
 def read_headline(*runs):
     results = make_results(*runs)
-    settings = list_settings(results.cells, Styles.from_results(results), Composition.from_results(results))
+    settings = list_settings(results.cells, Styles.from_cells(results.cells), Composition.from_cells(results.cells))
     lead = choose_lead(results.cells)
     return build_headline(results.cells, settings, lead, choose_opening(results.cells, lead, ()))

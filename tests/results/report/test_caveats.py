@@ -69,7 +69,7 @@ def test_swept_budget_has_its_unit_and_its_steps_except_for_programs():
     for text in (results.to_markdown(), results.to_latex(), repr(results)):
         assert all(part in text for part in ("300 kB", "3 MB", "steps", "373"))
         assert "373." not in text
-    assert list(Composition.from_results(results).rest([]).values()) == ["bytes_sent=300 kB", "bytes_sent=3 MB"]
+    assert list(Composition.from_cells(results.cells).rest([]).values()) == ["bytes_sent=300 kB", "bytes_sent=3 MB"]
     assert "test_accuracy[300000.0]_mean" in format_table(results, "csv", columns="bytes_sent")
     assert results.where(bytes_sent=3e6).runs == results.where(bytes_sent="3 MB").runs == runs[1:]
 

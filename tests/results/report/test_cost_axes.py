@@ -39,7 +39,7 @@ def plot(results, x, **options):
 def compose(results, **settings):
     figure = FigureConfig(**{"name": "gap", "metric": "fw_gap"} | settings)
     return build_custom_figure(
-        results, figure, Styles.from_results(results), Composition.from_results(results), captioned=True
+        results, figure, Styles.from_cells(results.cells), Composition.from_cells(results.cells), captioned=True
     )
 
 

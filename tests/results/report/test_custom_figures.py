@@ -56,7 +56,7 @@ def experiment(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def drawn(experiment: Path, **figure: Any) -> matplotlib.figure.Figure:
     results = load(experiment)
     asked = Figure.model_validate({"name": "f", "metric": "train_loss", "over": "round"} | figure)
-    found = build_custom_figure(results, asked, Styles.from_results(results), Composition.from_results(results))
+    found = build_custom_figure(results, asked, Styles.from_cells(results.cells), Composition.from_cells(results.cells))
     assert found is not None
     return found
 

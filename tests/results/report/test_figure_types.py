@@ -41,7 +41,7 @@ def lay_out(tmp_path: Path, cells: dict[str, dict[str, Any]]) -> tuple[Any, ...]
     results = load(
         fake_experiment.experiment(tmp_path / "e", models=("M",), optimizers=("SGD",), cells=cells, seeds=(0,))
     )
-    facets = choose_facets(results.cells, Styles.from_results(results), Composition.from_results(results))
+    facets = choose_facets(results.cells, Styles.from_cells(results.cells), Composition.from_cells(results.cells))
     legend = [handle.get_label() for block in build_legend_handles(results.cells, facets) for handle in block]
     return *facets.arrange(results.cells), legend
 
@@ -79,7 +79,7 @@ def test_conditions_form_panels_and_methods_lines(cells: Any, expected: Any, tmp
 
 @pytest.mark.slow
 def test_legend_has_a_block_for_colors_dashes_and_markers(results: Results) -> None:
-    blocks = build_legend_handles(results.cells, Facets(Styles.from_results(results)))
+    blocks = build_legend_handles(results.cells, Facets(Styles.from_cells(results.cells)))
     assert [[handle.get_label() for handle in block] for block in blocks] == [
         ["SGD", "StochasticFrankWolfe"],
         list(TOPOLOGIES),
@@ -93,7 +93,7 @@ def test_the_guide_shrinks_by_slem_squared_per_round(results: Results) -> None:
     for axis in ("epoch", "step"):
         line = build_curve(cell, axis, "consensus")
         assert line is not None
-        [guide] = build_guides([(cell, line)], axis, Styles.from_results(results).topology, lowest=1e-30)
+        [guide] = build_guides([(cell, line)], axis, Styles.from_cells(results.cells).topology, lowest=1e-30)
         slem = cell.runs[0].summary["network"]["slem"]
         per_round = (
             np.diff(np.log(guide.y)) / np.diff(guide.x) / (fake_experiment.STEPS_PER_EPOCH if axis == "epoch" else 1)
@@ -108,13 +108,15 @@ def test_a_network_that_reaches_the_mean_at_once_has_no_guide(results: Results) 
     cell = next(cell for cell in results.cells if cell.labels["cell"].startswith("complete"))
     line = build_curve(cell, "epoch", "consensus")
     assert line is not None
-    assert build_guides([(cell, line)], "epoch", Styles.from_results(results).topology, lowest=1e-30) == []
+    assert build_guides([(cell, line)], "epoch", Styles.from_cells(results.cells).topology, lowest=1e-30) == []
 
 
 def test_final_values_are_means_over_seeds_at_the_swept_value(results: Results) -> None:
-    places = position_cells(results.cells, "alpha", Composition.from_results(results))
+    places = position_cells(results.cells, "alpha", Composition.from_cells(results.cells))
     assert places.numeric
-    laid_out = choose_facets([], Styles.from_results(results), Composition.from_results(results), without=("alpha",))
+    laid_out = choose_facets(
+        [], Styles.from_cells(results.cells), Composition.from_cells(results.cells), without=("alpha",)
+    )
     found = build_series(group_lines(results.cells, places, laid_out), "test_accuracy")
     assert len(found) == 2 * len(TOPOLOGIES)
     sgd_on_a_ring = found[0]
@@ -131,10 +133,10 @@ def test_final_values_are_means_over_seeds_at_the_swept_value(results: Results) 
 
 
 def test_topologies_stand_side_by_side_with_all_seeds(results: Results) -> None:
-    places = position_cells(results.cells, "network.topology", Composition.from_results(results))
+    places = position_cells(results.cells, "network.topology", Composition.from_cells(results.cells))
     assert not places.numeric
     assert dict.fromkeys(places.words) == dict.fromkeys(TOPOLOGIES)
-    laid_out = choose_facets([], Styles.from_results(results), Composition.from_results(results))
+    laid_out = choose_facets([], Styles.from_cells(results.cells), Composition.from_cells(results.cells))
     found = build_series(group_lines(results.cells, places, laid_out), "test_accuracy")
     assert len(found) == 2 * 3  # optimizers and alphas
     assert all(len(seeds) == 3 for one in found for seeds in one.seeds)

@@ -81,7 +81,9 @@ def test_plot_refuses_what_it_cannot_draw() -> None:
 def test_figures_can_ask_for_final_values() -> None:
     results = build_results(VALUES)
     figure = config.Figure(name="f", metric="test_accuracy", over="strategy", panels="optimizer")
-    image = build_custom_figure(results, figure, Styles.from_results(results), Composition.from_results(results))
+    image = build_custom_figure(
+        results, figure, Styles.from_cells(results.cells), Composition.from_cells(results.cells)
+    )
     assert read_dots(image.axes[1]) == [(name, VALUES["Muon", name]) for name in ("gossip", "tracking")]
 
 
@@ -103,8 +105,8 @@ def test_remarks_cover_neither_data_nor_each_other() -> None:
 
 def test_combinations_that_were_not_run_take_no_place() -> None:
     results = build_results({key: values for key, values in VALUES.items() if key != ("Muon", "tracking")})
-    facets = Facets(Styles.from_results(results), ("optimizer",), (lambda cell: cell.labels["optimizer"],))
-    strips = build_strips(results.cells, "strategy", facets, Composition.from_results(results), lambda run: 1.0)
+    facets = Facets(Styles.from_cells(results.cells), ("optimizer",), (lambda cell: cell.labels["optimizer"],))
+    strips = build_strips(results.cells, "strategy", facets, Composition.from_cells(results.cells), lambda run: 1.0)
     strips, facets = merge_sparse_panels(strips, facets)
     assert [strip.place for strip in strips] == ["gossip, SGD", "gossip, Muon", "tracking, SGD"]
     assert facets.arrange(results.cells) == ([""], 1)

@@ -112,7 +112,7 @@ def test_figure_over_cost_has_the_nodes_values_and_room_for_a_free_control(tmp_p
     results = make_results(*(make_graph_run(graph, 0.9, nodes, sent) for graph, nodes, sent in points))
     saved = []
     monkeypatch.setattr("gossipsim.results.report.figures.frontier.save_plot", lambda figure, *_: saved.append(figure))
-    looks = Styles.from_results(results), Composition.from_results(results)
+    looks = Styles.from_cells(results.cells), Composition.from_cells(results.cells)
     (plot,) = draw_trade_off(tmp_path, results.cells, *looks, None, choose_lead(results.cells))
     assert plot.png.name == f"final_{LOCAL}_vs_bytes_sent.png"
     assert [line.get_xydata().tolist() for line in saved[0].axes[0].lines[:3]] == [
@@ -131,7 +131,7 @@ def test_setting_that_follows_from_the_panel_is_not_in_the_legend(tmp_path, monk
     results = make_results(*runs)
     saved = []
     monkeypatch.setattr("gossipsim.results.report.figures.frontier.save_plot", lambda figure, *_: saved.append(figure))
-    looks = Styles.from_results(results), Composition.from_results(results)
+    looks = Styles.from_cells(results.cells), Composition.from_cells(results.cells)
     list(draw_trade_off(tmp_path, results.cells, *looks, None, choose_lead(results.cells)))
     texts = {text.get_text() for text in saved[0].texts}
     assert {"ring", "complete", "nodes=8, batch_size=64", "nodes=32, batch_size=16"} <= texts

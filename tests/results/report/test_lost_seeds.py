@@ -21,7 +21,7 @@ def draw(results: Results, view: str) -> Axes:
         return results.plot(METRIC, x="rate", ax=Figure().subplots())
     if view == "figure":
         return results.plot(figure={"metric": METRIC, "over": "rate"}, ax=Figure().subplots())
-    looks = Styles.from_results(results), Composition.from_results(results)
+    looks = Styles.from_cells(results.cells), Composition.from_cells(results.cells)
     return render_chart(chart_final_values(results.cells, "a.rate", *looks, METRIC)).axes[0]
 
 

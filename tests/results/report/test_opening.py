@@ -48,7 +48,7 @@ def race(**fields):
 
 
 def get_looks(results):
-    return Styles.from_results(results), Composition.from_results(results)
+    return Styles.from_cells(results.cells), Composition.from_cells(results.cells)
 
 
 def find_opening(results):

@@ -131,7 +131,7 @@ def test_all_views_name_the_planted_winners(seed, tmp_path):
 def test_first_figure_shows_the_planted_winners(tmp_path):
     for sweep in filter(lambda sweep: sweep.figure_axis, map(plant_sweep, range(70))):
         results = sweep.build_results(tmp_path, order=0)
-        looks = Styles.from_results(results), Composition.from_results(results)
+        looks = Styles.from_cells(results.cells), Composition.from_cells(results.cells)
         panels = build_custom_figure(results, results.figures[0], *looks).axes
         drawn = {round(float(y), 3) for axes in panels for line in axes.lines for y in line.get_ydata()}
         assert {sweep.list_winners(rivals)[0].mean for rivals in sweep.groups} <= drawn

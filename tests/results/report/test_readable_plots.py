@@ -50,7 +50,7 @@ def test_long_names_are_cut_to_where_they_differ(names: list[str], told: list[st
 def test_legend_keeps_long_names_distinct_even_if_it_shows_only_one(tmp_path: Path) -> None:
     optimizers = tuple(LONG.format(rate) for rate in (0.1, 0.2, 0.3))
     results = load(fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), optimizers=optimizers, seeds=(0,)))
-    styles, parts = Styles.from_results(results), Composition.from_results(results)
+    styles, parts = Styles.from_cells(results.cells), Composition.from_cells(results.cells)
 
     def legend(cells: list[Any]) -> list[str]:
         return [

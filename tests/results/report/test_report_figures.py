@@ -279,7 +279,7 @@ def test_well_known_names_look_the_same_in_two_experiments(tmp_path: Path) -> No
         cells = {name: {"network.topology": f"networkx.{name}"} for name in topologies}
         folder = tmp_path / f"exp_{number:04d}"
         fake_experiment.experiment(folder, models=("M",), optimizers=optimizers, cells=cells, seeds=(0,))
-        return Styles.from_results(load(folder))
+        return Styles.from_cells(load(folder).cells)
 
     one = styles(1, ("SGD", "Mine", "Muon"), ("path_graph", "cycle_graph", "complete_graph"))
     other = styles(2, ("Muon", "Adam", "SGD"), ("complete_graph", "mine", "cycle_graph"))

@@ -33,7 +33,7 @@ def sweep(tmp_path_factory):
 
 
 def test_graphs_are_the_lines_and_the_subject_of_the_headline(sweep):
-    styles, parts = Styles.from_results(sweep), Composition.from_results(sweep)
+    styles, parts = Styles.from_cells(sweep.cells), Composition.from_cells(sweep.cells)
     assert choose_facets(sweep.cells, styles, parts).arrange(sweep.cells)[0] == ["nodes=4", "nodes=8"]
     lead = choose_lead(sweep.cells)
     headline = build_headline(

@@ -26,8 +26,7 @@ from matplotlib.figure import Figure
 from numpy.typing import NDArray
 from PIL import Image
 
-from gossipsim.results import Results, Run
-from gossipsim.results.cells import Cell
+from gossipsim.results.cells import Cell, Run
 from gossipsim.results.files import safe_name, write_bytes
 from gossipsim.results.metrics import Mode, format_label, is_finite, select_primary_metric
 from gossipsim.results.report.curves import Curve
@@ -39,6 +38,7 @@ from gossipsim.results.report.labels import join_labels
 from gossipsim.results.report.scales import compute_distance_limits
 from gossipsim.results.report.style import Styles
 from gossipsim.results.short_labels import shorten_labels
+from gossipsim.results.study import Study
 from gossipsim.results.within_round import select_for_axis
 from gossipsim.utils.waiting import explain_wait
 
@@ -75,7 +75,7 @@ class AnimationOptions:
 
 
 @explain_wait("drawing the animation")
-def animate(results: Results, run: Run, path: Path | None = None, options: AnimationOptions | None = None) -> Path:
+def animate(results: Study, run: Run, path: Path | None = None, options: AnimationOptions | None = None) -> Path:
     """Writes the animation of a run and returns its path, by default `animations/*.gif` in the experiment.
 
     Raises:
@@ -97,7 +97,7 @@ def animate(results: Results, run: Run, path: Path | None = None, options: Anima
     return path
 
 
-def build_default_path(results: Results, run: Run) -> Path:
+def build_default_path(results: Study, run: Run) -> Path:
     """`animations/<task>_<model>_<optimizer>_<cell>_seed_<s>.gif`."""
     parts = [*(run.labels[label] for label in ("task", "model", "optimizer", "cell")), f"seed_{run.seed}"]
     return results.directory / "animations" / f"{safe_name('_'.join(filter(None, parts)))}.gif"
@@ -188,7 +188,7 @@ class Panel:
     show: Callable[[int], None]
 
 
-def build_film(results: Results, run: Run, metric: str | None, value: str, max_frames: int) -> Film:
+def build_film(results: Study, run: Run, metric: str | None, value: str, max_frames: int) -> Film:
     """
     Raises:
         ValueError: for a run without frames, or a metric or value that it does not have.
@@ -222,7 +222,7 @@ def build_film(results: Results, run: Run, metric: str | None, value: str, max_f
         metric=metric,
         cell=cell,
         curve=(np.array([x for x, _ in curve], dtype=float), np.array([y for _, y in curve], dtype=float)),
-        color=Styles.from_results(results).of(cell).color,
+        color=Styles.from_cells(results.cells).of(cell).color,
     )
 
 

@@ -9,7 +9,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-from gossipsim.results import Cell
+from gossipsim.results.cells import Cell
 from gossipsim.results.report.composition import Composition
 from gossipsim.results.report.facets import Facets
 from gossipsim.results.report.figures.frame import Frame, build_frame

@@ -9,7 +9,7 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from numpy.typing import NDArray
 
-from gossipsim.results import Cell
+from gossipsim.results.cells import Cell
 from gossipsim.results.metrics import COUNTERS, is_error
 from gossipsim.results.report.curves import Curve, is_log_spaced
 from gossipsim.results.report.facets import Facets

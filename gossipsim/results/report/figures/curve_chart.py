@@ -8,9 +8,8 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 
-from gossipsim.results import Cell
 from gossipsim.results.cell_names import CellNames
-from gossipsim.results.cells import build_grid, count_incomplete_plotted
+from gossipsim.results.cells import Cell, build_grid, count_incomplete_plotted
 from gossipsim.results.coordinates import TOPOLOGY, Coordinates
 from gossipsim.results.metrics import COUNTERS, format_label
 from gossipsim.results.report.curves import Curve, build_curve, explain_missing_axis

@@ -10,7 +10,7 @@ import matplotlib.figure
 import numpy as np
 from matplotlib.axes import Axes
 
-from gossipsim.results import Cell, Results, Run
+from gossipsim.results.cells import Cell, Run
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.files import unique_names
 from gossipsim.results.lead import name_figure_metric
@@ -44,6 +44,7 @@ from gossipsim.results.report.figures.settings import Plot, configure_matplotlib
 from gossipsim.results.report.provenance import Provenance
 from gossipsim.results.report.references import SweptCells, split_references
 from gossipsim.results.report.style import Styles
+from gossipsim.results.study import Study
 from gossipsim.results.targets import Targets
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.spec.config import Figure
@@ -58,7 +59,7 @@ CUSTOM_SECTION = "asked"
 """The section of these plots in the report."""
 
 
-def draw_custom_figures(results: Results, styles: Styles, parts: Composition, provenance: Provenance) -> Iterator[Plot]:
+def draw_custom_figures(results: Study, styles: Styles, parts: Composition, provenance: Provenance) -> Iterator[Plot]:
     """Draws each of them that has data."""
     files = unique_names([figure.name for figure in results.figures])
     for figure, file in zip(results.figures, files, strict=True):
@@ -76,14 +77,14 @@ def draw_custom_figures(results: Results, styles: Styles, parts: Composition, pr
             yield plot
 
 
-def collect_texts(results: Results) -> list[str]:
+def collect_texts(results: Study) -> list[str]:
     """All text that may appear in figures, to choose fonts."""
     figure_configs = [figure.model_dump_json() for figure in results.figures]
     return [*(text for run in results.runs for text in run.labels.values()), *figure_configs]
 
 
 def build_custom_figure(
-    results: Results, figure: Figure, styles: Styles, parts: Composition, *, captioned: bool = False
+    results: Study, figure: Figure, styles: Styles, parts: Composition, *, captioned: bool = False
 ) -> matplotlib.figure.Figure | None:
     """One figure; None if no run has its data. If `captioned`, its name and its caption are part of the image."""
     chart = chart_custom_figure(results, figure, styles, parts)
@@ -95,7 +96,7 @@ def build_custom_figure(
     return render_chart(chart)
 
 
-def chart_custom_figure(results: Results, figure: Figure, styles: Styles, parts: Composition) -> Chart | None:
+def chart_custom_figure(results: Study, figure: Figure, styles: Styles, parts: Composition) -> Chart | None:
     """The chart of one figure; None if no run has its data."""
     return chart_figure(select_figure_cells(figure, results.selected_cells), figure, results.targets, styles, parts)
 
@@ -204,12 +205,12 @@ def _choose_facets(cells: Sequence[Cell], figure: Figure, styles: Styles, parts:
     )
 
 
-def write_svg(results: Results, figure: Figure, path: Path) -> bool:
+def write_svg(results: Study, figure: Figure, path: Path) -> bool:
     """Writes one figure with its caption as SVG, reproducibly, and returns whether there was data."""
     with mpl.rc_context():
         configure_matplotlib([*collect_texts(results), figure.model_dump_json()])
         mpl.rcParams["svg.hashsalt"] = "gossipsim"
-        styles, parts = Styles.from_results(results), Composition.from_results(results)
+        styles, parts = Styles.from_cells(results.cells), Composition.from_cells(results.cells)
         image = build_custom_figure(results, figure, styles, parts, captioned=True)
         if image is not None:
             path.parent.mkdir(parents=True, exist_ok=True)

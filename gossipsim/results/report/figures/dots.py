@@ -17,8 +17,7 @@ from matplotlib.lines import Line2D
 from matplotlib.markers import CARETDOWN, CARETUP
 from matplotlib.ticker import FixedFormatter
 
-from gossipsim.results import Cell, Run
-from gossipsim.results.cells import clamp_rounding_error, format_tuned_values, name_label
+from gossipsim.results.cells import Cell, Run, clamp_rounding_error, format_tuned_values, name_label
 from gossipsim.results.coordinates import TOPOLOGY, Grid
 from gossipsim.results.metrics import is_finite, is_number
 from gossipsim.results.report.composition import Composition

@@ -16,8 +16,7 @@ from pathlib import Path
 
 import matplotlib as mpl
 
-from gossipsim.results import Cell, Results
-from gossipsim.results.cells import label_metric, list_plotted_metrics
+from gossipsim.results.cells import Cell, label_metric, list_plotted_metrics
 from gossipsim.results.files import safe_name
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.metrics import COUNTERS, format_label, is_never_negative
@@ -60,6 +59,7 @@ from gossipsim.results.report.tables import group_by_folder
 from gossipsim.results.report.tuning import sweep_candidates
 from gossipsim.results.rivals import METHODS
 from gossipsim.results.short_labels import shorten_labels
+from gossipsim.results.study import Study
 from gossipsim.spec.config import Figure
 from gossipsim.spec.config.models import Axis
 from gossipsim.spec.config.names import shorten_paths
@@ -71,7 +71,7 @@ _CURVES_PER_DRAWING = 3  # they share a frame, but cannot be divided among proce
 
 
 def draw_plots(
-    results: Results,
+    results: Study,
     provenance: Provenance,
     metric: str | None = None,
     processes: int = 1,
@@ -84,14 +84,14 @@ def draw_plots(
         return draw_all(drawings, worker, processes, on_progress)
 
 
-def digest_contents(results: Results, provenance: Provenance) -> str:
+def digest_contents(results: Study, provenance: Provenance) -> str:
     """A digest with which a worker checks that it read the same results. A running experiment may have added more."""
     runs = [(run.key, run.status, dict(run.labels), len(run.history), len(run.steps)) for run in results.runs]
     return hashlib.sha256(ascii([runs, results.figures, results.targets, provenance]).encode()).hexdigest()
 
 
 @contextmanager
-def open_drawings(results: Results, provenance: Provenance, metric: str | None) -> Iterator[list[Drawing]]:
+def open_drawings(results: Study, provenance: Provenance, metric: str | None) -> Iterator[list[Drawing]]:
     """Configures matplotlib and yields the drawing jobs, which are the same in every process."""
     with mpl.rc_context(), warnings.catch_warnings():
         configure_matplotlib(collect_texts(results))
@@ -99,13 +99,13 @@ def open_drawings(results: Results, provenance: Provenance, metric: str | None) 
         yield list(_list_drawings(results, provenance, metric))
 
 
-def _list_drawings(stored: Results, provenance: Provenance, requested: str | None) -> Iterator[Drawing]:
+def _list_drawings(stored: Study, provenance: Provenance, requested: str | None) -> Iterator[Drawing]:
     results = shorten_labels(stored)
     in_custom_figures = stored if any(map(refers_to_lines, stored.figures)) else results
-    looks = Styles.from_results(in_custom_figures), Composition.from_results(in_custom_figures)
+    looks = Styles.from_cells(in_custom_figures.cells), Composition.from_cells(in_custom_figures.cells)
     yield partial(draw_custom_figures, in_custom_figures, *looks, provenance)
-    styles = Styles.from_results(results.winners)
-    parts = Composition.from_results(results.winners)
+    styles = Styles.from_cells(results.winners.cells)
+    parts = Composition.from_cells(results.winners.cells)
     for directory, cells in group_by_folder(results.winners, "plots").items():
         main_axis = choose_x_axis(run for cell in cells for run in cell.plotted)
         planned = list(_plan_figures(cells, main_axis))
@@ -124,7 +124,7 @@ def _draw_comparisons(
     styles: Styles,
     parts: Composition,
     provenance: Provenance,
-    results: Results,
+    results: Study,
     requested: str | None,
 ) -> Iterator[Plot]:
     """Plots the final values of the cells of one task and model. Two of these figures may share a file."""
@@ -143,7 +143,7 @@ def _draw_comparisons(
     yield from draw_costs(directory, cells, styles, parts, results.swept, results.targets, provenance)
 
 
-def _draw_setup(results: Results, provenance: Provenance) -> Iterator[Plot]:
+def _draw_setup(results: Study, provenance: Provenance) -> Iterator[Plot]:
     """Plots the data partitions and the graphs."""
     for placement in select_drawable(collect_placements(results)):
         title = "samples of each class at each node"
@@ -153,14 +153,14 @@ def _draw_setup(results: Results, provenance: Provenance) -> Iterator[Plot]:
     yield from draw_networks(results, provenance)
 
 
-def _draw_tuning(results: Results, provenance: Provenance) -> Iterator[Plot]:
+def _draw_tuning(results: Study, provenance: Provenance) -> Iterator[Plot]:
     """Plots the selection metric against each tuned parameter."""
     pairs = ((name, each.metric) for each in results.selections for name in each.standing.runs[0].tuned_values)
     for name, metric in dict.fromkeys(pairs):
         if metric is not None:
             sweep = sweep_candidates(results, name, metric)
-            styles = Styles.from_results(sweep)
-            parts = Composition.from_results(sweep)
+            styles = Styles.from_cells(sweep.cells)
+            parts = Composition.from_cells(sweep.cells)
             for directory, cells in group_by_folder(sweep, "plots").items():
                 yield from draw_finals(directory, cells, styles, parts, [name], provenance, metric, is_tuning=True)
 

@@ -16,8 +16,7 @@ from matplotlib.axes import Axes
 from matplotlib.ticker import NullLocator
 from numpy.typing import NDArray
 
-from gossipsim.results import Cell, Run
-from gossipsim.results.cells import clamp_rounding_error, count_seeds, label_metric
+from gossipsim.results.cells import Cell, Run, clamp_rounding_error, count_seeds, label_metric
 from gossipsim.results.files import safe_name
 from gossipsim.results.metrics import format_label, is_cost
 from gossipsim.results.report.composition import Composition

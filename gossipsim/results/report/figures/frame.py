@@ -16,7 +16,7 @@ from matplotlib.lines import Line2D
 from matplotlib.text import Text
 from matplotlib.textpath import text_to_path
 
-from gossipsim.results import Cell
+from gossipsim.results.cells import Cell
 from gossipsim.results.report.facets import Facets
 from gossipsim.results.report.figures.names import MAX_NAME_LENGTH, fit_names, shorten_name
 from gossipsim.results.report.figures.settings import scale_line

@@ -18,8 +18,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 
-from gossipsim.results import Cell
-from gossipsim.results.cells import label_metric
+from gossipsim.results.cells import Cell, label_metric
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.files import safe_name
 from gossipsim.results.frontier import is_entry, list_frontier, read_cost

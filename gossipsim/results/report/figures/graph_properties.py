@@ -15,8 +15,7 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from numpy.typing import NDArray
 
-from gossipsim.results import Cell
-from gossipsim.results.cells import clamp_rounding_error, label_metric
+from gossipsim.results.cells import Cell, clamp_rounding_error, label_metric
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.files import LABELS, safe_name
 from gossipsim.results.metrics import format_label, is_finite

@@ -7,7 +7,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 
-from gossipsim.results import Run, Summary, summarize
+from gossipsim.results.cells import Run
 from gossipsim.results.matching import find_line
 from gossipsim.results.report.curves import Curve
 from gossipsim.results.report.facets import Facets
@@ -18,6 +18,7 @@ from gossipsim.results.report.figures.names import fit_names
 from gossipsim.results.report.figures.settings import scale_line
 from gossipsim.results.report.references import ReferenceCell
 from gossipsim.results.report.style import DASHES, Style
+from gossipsim.results.statistics import Summary, summarize
 from gossipsim.spec.config import Figure
 from gossipsim.utils.containers import group_by
 

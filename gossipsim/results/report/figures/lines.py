@@ -15,9 +15,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.results import Cell, Run, summarize
 from gossipsim.results.cell_names import CellNames
-from gossipsim.results.cells import get_metric, get_metric_value
+from gossipsim.results.cells import Cell, Run, get_metric, get_metric_value
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.matching import run_matches_all
 from gossipsim.results.metrics import is_number
@@ -28,6 +27,7 @@ from gossipsim.results.report.figures.names import shorten_compound_names, short
 from gossipsim.results.report.figures.remarks import LostSeeds
 from gossipsim.results.report.provenance import format_count
 from gossipsim.results.report.style import Style
+from gossipsim.results.statistics import summarize
 from gossipsim.results.targets import Targets
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.spec.config import Figure

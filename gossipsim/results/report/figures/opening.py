@@ -5,8 +5,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from gossipsim.results import Run
-from gossipsim.results.cells import label_metric
+from gossipsim.results.cells import Run, label_metric
 from gossipsim.results.metrics import COUNTERS, format_label
 from gossipsim.results.report.composition import Composition
 from gossipsim.results.report.facets import (

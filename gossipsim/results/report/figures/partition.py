@@ -18,10 +18,11 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator
 from numpy.typing import NDArray
 
-from gossipsim.results import Results, Run
+from gossipsim.results.cells import Run
 from gossipsim.results.report.labels import format_range
 from gossipsim.results.report.provenance import format_count
 from gossipsim.results.report.style import PALETTE
+from gossipsim.results.study import Study
 from gossipsim.utils.containers import group_by
 
 # Drawn; the counts of all are in the summaries of their runs.
@@ -78,7 +79,7 @@ class Placement:
         return facts
 
 
-def collect_placements(results: Results) -> list[Placement]:
+def collect_placements(results: Study) -> list[Placement]:
     """One entry per distinct partition, in the order of the runs."""
     with_shards = [run for run in results.runs if run.summary.get("shard_sizes")]
     by_cell = group_by(with_shards, lambda run: (run.labels["task"], run.labels["cell"]))

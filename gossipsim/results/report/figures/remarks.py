@@ -9,8 +9,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.transforms import Bbox, TransformedBbox
 
-from gossipsim.results import Cell
-from gossipsim.results.cells import list_known_runs
+from gossipsim.results.cells import Cell, list_known_runs
 from gossipsim.results.metrics import is_cost
 from gossipsim.results.report.figures.axes import measure_width, place_zeros
 from gossipsim.results.report.figures.frame import NEUTRAL

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.results import Cell, Run
+from gossipsim.results.cells import Cell, Run
 from gossipsim.results.metrics import is_finite
 from gossipsim.results.report.curves import Curve
 

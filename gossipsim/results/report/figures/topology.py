@@ -23,7 +23,7 @@ from matplotlib.colors import Normalize, to_rgba_array
 from matplotlib.figure import Figure
 from matplotlib.path import Path as Outline
 
-from gossipsim.results import Results, Run
+from gossipsim.results.cells import Run
 from gossipsim.results.files import safe_name, unique_names
 from gossipsim.results.metrics import is_finite
 from gossipsim.results.report.composition import get_topology_spec
@@ -31,6 +31,7 @@ from gossipsim.results.report.figures.settings import Plot, configure_matplotlib
 from gossipsim.results.report.graphs import Drawing, lay_out_circle, summary_to_graph
 from gossipsim.results.report.provenance import Provenance
 from gossipsim.results.report.style import PALETTE
+from gossipsim.results.study import Study
 from gossipsim.spec.config.names import format_phases, format_spec
 
 FORMATS = (".png", ".pdf", ".svg")
@@ -212,7 +213,7 @@ MAX_NODES = 300
 MAX_READ_RUNS = 8  # runs whose nodes.jsonl is looked into
 
 
-def draw_networks(results: Results, provenance: Provenance) -> Iterator[Plot]:
+def draw_networks(results: Study, provenance: Provenance) -> Iterator[Plot]:
     """A figure for each distinct network that is small enough."""
     for name, runs in group_networks(results).items():
         run = runs[0]
@@ -226,7 +227,7 @@ def draw_networks(results: Results, provenance: Provenance) -> Iterator[Plot]:
         yield plot
 
 
-def group_networks(results: Results) -> dict[str, list[Run]]:
+def group_networks(results: Study) -> dict[str, list[Run]]:
     """The complete runs of each distinct network, by the name of the network, with its size if names are shared."""
     groups: dict[str, list[Run]] = {}
     for run in results.runs:

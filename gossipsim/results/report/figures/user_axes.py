@@ -8,14 +8,12 @@ import matplotlib as mpl
 from matplotlib.axes import Axes
 from matplotlib.colors import is_color_like, to_hex
 
-from gossipsim.results import Cell, Results
-from gossipsim.results.cells import build_grid, get_full_label, is_measured
+from gossipsim.results.cells import Cell, build_grid, get_full_label, is_measured
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Grid
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.matching import list_axis_settings, resolve_figure
 from gossipsim.results.metrics import COUNTERS, GRAPH_PROPERTIES, format_unknown_mode
 from gossipsim.results.races import get_task_and_model
-from gossipsim.results.reading import select_shown
 from gossipsim.results.report.composition import Composition
 from gossipsim.results.report.curves import choose_x_axis, explain_missing_axis
 from gossipsim.results.report.facets import Facets, add_dependent, choose_facets, list_settings
@@ -44,6 +42,7 @@ from gossipsim.results.report.tuning import sweep_candidates
 from gossipsim.results.rivals import compares_topologies, is_condition
 from gossipsim.results.run_metrics import find_metric, list_derived_counters
 from gossipsim.results.short_labels import shorten_labels
+from gossipsim.results.study import Study, select_shown
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.spec.caller import ExperimentWarning
 from gossipsim.spec.config import Figure
@@ -111,7 +110,7 @@ class _Request:
         return Facets.split(styles, parts, add_dependent(cells, settings, varying), without)
 
 
-def plot(results: Results, metric: str | None = None, x: str = "epoch", ax: Any = None, **options: Any) -> Axes:
+def plot(results: Study, metric: str | None = None, x: str = "epoch", ax: Any = None, **options: Any) -> Axes:
     """Draws a chart, and returns the axes of its first panel; see :meth:`Results.plot`."""
     request = _Request(metric, x, **options)
     if ax is not None and request.panels:
@@ -143,7 +142,7 @@ def plot(results: Results, metric: str | None = None, x: str = "epoch", ax: Any 
     return axes
 
 
-def _get_full_labels(results: Results) -> Mapping[tuple[str, str], str]:
+def _get_full_labels(results: Study) -> Mapping[tuple[str, str], str]:
     """The full labels by setting and short label. Lines do not name tasks or models."""
     if not results.runs:
         return {}
@@ -151,14 +150,14 @@ def _get_full_labels(results: Results) -> Mapping[tuple[str, str], str]:
     return {(path, short): full for (path, short), full in full_labels.items() if path not in ("task", "model")}
 
 
-def _needs_full_labels(results: Results, request: _Request) -> bool:
+def _needs_full_labels(results: Study, request: _Request) -> bool:
     if request.metric is not None:
         return False
     figures = [*results.figures, _find_figure(results, request.figure)]
     return any(refers_to_lines(figure) for figure in figures if figure is not None)
 
 
-def _describe_source(results: Results, metric: str | None) -> LineSource:
+def _describe_source(results: Study, metric: str | None) -> LineSource:
     """The source of the lines that these results have in a figure of their own."""
     cells = results.cells
     whole = _find_whole_experiment(results)
@@ -175,7 +174,7 @@ def _list_line_colors(cells: Sequence[Cell], styles: Styles) -> dict[tuple[str, 
     return {tuple(cell.labels.values()): look.color for cell, look in zip(cells, looks, strict=True)}
 
 
-def _plan_overlay(results: Results, request: _Request, axes: Axes) -> _Overlay:
+def _plan_overlay(results: Study, request: _Request, axes: Axes) -> _Overlay:
     metric = request.metric
     source = _describe_source(results, metric)
     earlier = find_sources(axes, source.experiment)
@@ -184,7 +183,7 @@ def _plan_overlay(results: Results, request: _Request, axes: Axes) -> _Overlay:
     if is_final:
         is_panel = False  # final values take their names from the styles, so these must know all settings
     elif first is None:  # several methods on new axes are usually one of the user's panels, which share their colors
-        is_panel = source.is_panel and Styles.from_results(results).has_several_methods
+        is_panel = source.is_panel and Styles.from_cells(results.cells).has_several_methods
     else:
         is_panel = first.is_panel and first.cells == source.cells
     metrics = list(dict.fromkeys([*(other.metric for other in earlier.values()), metric]))
@@ -204,7 +203,7 @@ def _plan_overlay(results: Results, request: _Request, axes: Axes) -> _Overlay:
     return _Overlay(source._replace(is_panel=is_panel), taken_colors, metrics.index(metric))
 
 
-def _list_looks_by_metric(results: Results, metrics: Sequence[str | None]) -> dict[str | None, set[tuple[str, Any]]]:
+def _list_looks_by_metric(results: Study, metrics: Sequence[str | None]) -> dict[str | None, set[tuple[str, Any]]]:
     """The colors and patterns of the whole experiment's lines, if these metrics are drawn one after the other."""
     whole = _find_whole_experiment(results)
     styles = Styles.from_cells(whole)
@@ -215,7 +214,7 @@ def _list_looks_by_metric(results: Results, metrics: Sequence[str | None]) -> di
     return looks
 
 
-def _choose_looks(results: Results, request: _Request) -> tuple[Styles, Composition]:
+def _choose_looks(results: Study, request: _Request) -> tuple[Styles, Composition]:
     """The styles of the whole experiment, so that `where` changes none, in the user's colors."""
     cells = results.cells
     whole = _find_whole_experiment(results)
@@ -245,7 +244,7 @@ def _select_panel(cells: Sequence[Cell], whole: Sequence[Cell], styles: Styles) 
     return [cell for cell in whole if all(grid.label(cell.coordinates, path) in ("", fixed[path]) for path in fixed)]
 
 
-def _find_whole_experiment(results: Results) -> list[Cell]:
+def _find_whole_experiment(results: Study) -> list[Cell]:
     """The cells before any `where`, under the names that these results have."""
     whole = results
     while len(whole.sources) == 1:
@@ -297,7 +296,7 @@ def _consists_of(label: str, names: Collection[str]) -> bool:
     return any(_consists_of(label[len(name) + 2 :], names) for name in names if label.startswith(f"{name}, "))
 
 
-def _chart_metric(results: Results, metric: str, request: _Request) -> Chart:
+def _chart_metric(results: Study, metric: str, request: _Request) -> Chart:
     plotted_results = select_shown(results, candidates=request.candidates)
     x = request.x
     if request.candidates and any(x in run.tuned_values for run in plotted_results.runs):
@@ -370,7 +369,7 @@ def _chart_curves(
     return replace(chart, cells=cells) if has_named_panels else chart
 
 
-def _chart_costs(results: Results, metric: str, x: str, request: _Request, styles: Styles, parts: Composition) -> Chart:
+def _chart_costs(results: Study, metric: str, x: str, request: _Request, styles: Styles, parts: Composition) -> Chart:
     cells = select_priced_cells(results.cells, metric, x)
     if not cells:
         raise ValueError(f"no complete run has final values of both {metric} and {x}")
@@ -384,7 +383,7 @@ def _chart_costs(results: Results, metric: str, x: str, request: _Request, style
     return chart_costs(cells, request.choose_panels(cells, styles, parts), metric, x, results.directory)
 
 
-def _resolve_axis(results: Results, x: str) -> str:
+def _resolve_axis(results: Study, x: str) -> str:
     """The recorded or derived field for the horizontal axis."""
     if x == "epoch":
         return choose_x_axis(results.runs)
@@ -402,7 +401,7 @@ def _resolve_axis(results: Results, x: str) -> str:
     return field
 
 
-def _chart_report_figure(results: Results, request: _Request) -> Chart:
+def _chart_report_figure(results: Study, request: _Request) -> Chart:
     """One of `figures`, or else the first figure of the report."""
     if replace(request, colors=None, figure=None, overlay=None) != _Request(None) or request.color_by is not None:
         message = "without a metric, plot draws a figure of the report, and takes only ax and a dict of colors"
@@ -429,7 +428,7 @@ def _chart_report_figure(results: Results, request: _Request) -> Chart:
     return chart
 
 
-def _chart_problems(results: Results, opening: Opening, lead: Lead, styles: Styles, parts: Composition) -> Chart:
+def _chart_problems(results: Study, opening: Opening, lead: Lead, styles: Styles, parts: Composition) -> Chart:
     """The curves of the methods, with a panel per problem."""
     metric, over = opening.subject
     problems = group_by(results.cells, get_task_and_model).values()
@@ -443,7 +442,7 @@ def _chart_problems(results: Results, opening: Opening, lead: Lead, styles: Styl
     return _chart_curves(results.cells, metric, x, _Request(metric, panels="task"), styles, parts)
 
 
-def _find_figure(results: Results, figure: str | Mapping[str, Any] | None) -> Figure | None:
+def _find_figure(results: Study, figure: str | Mapping[str, Any] | None) -> Figure | None:
     if figure is None:
         return None
     if isinstance(figure, Mapping):
@@ -457,7 +456,7 @@ def _find_figure(results: Results, figure: str | Mapping[str, Any] | None) -> Fi
 
 
 def _iter_first_charts(
-    results: Results, opening: Opening, lead: Lead, styles: Styles, parts: Composition
+    results: Study, opening: Opening, lead: Lead, styles: Styles, parts: Composition
 ) -> Iterator[Chart | None]:
     """The chart of an opening, and then those that stand in for it. Not every sweep has a figure over its axis."""
     cells = opening.cells

@@ -15,8 +15,8 @@ from typing import Any
 
 from markupsafe import Markup
 
-from gossipsim.results import Cell
 from gossipsim.results.cells import (
+    Cell,
     build_grid,
     cache_per_cell,
     count_incomplete_plotted,

@@ -3,10 +3,11 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from gossipsim.results import Cell, Results, Run
 from gossipsim.results.caveats import explain_missing_metric, lacks_metric
 from gossipsim.results.cell_names import CellNames
 from gossipsim.results.cells import (
+    Cell,
+    Run,
     build_grid,
     clamp_rounding_error,
     clamp_summary,
@@ -38,6 +39,7 @@ from gossipsim.results.report.opening import Opening, choose_opening
 from gossipsim.results.report.provenance import format_count
 from gossipsim.results.report.standings import Standing, describe_reaching, list_standings
 from gossipsim.results.rivals import name_conditions
+from gossipsim.results.study import Study
 from gossipsim.results.targets import find_target
 from gossipsim.utils.containers import get_nested, group_by
 
@@ -111,7 +113,7 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead:
     return _add_missed_target(replace(headline, caveats=caveats, absences=absences), cells, lead, opening)
 
 
-def list_headlines(results: Results) -> list[str]:
+def list_headlines(results: Study) -> list[str]:
     """The headline of each task and model that has a result, as plain text."""
     sections = group_by(results.winners.cells, get_task_and_model)
     texts = []

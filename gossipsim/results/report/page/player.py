@@ -15,8 +15,8 @@ from markupsafe import Markup
 from matplotlib.colors import to_hex
 from numpy.typing import NDArray
 
-from gossipsim.results import Results, Run
 from gossipsim.results.cell_names import CellNames
+from gossipsim.results.cells import Run
 from gossipsim.results.metrics import PRIMARY_METRICS, format_label
 from gossipsim.results.report.curves import Curve
 from gossipsim.results.report.figures.topology import SHADES
@@ -25,6 +25,7 @@ from gossipsim.results.report.page import svg
 from gossipsim.results.report.page.explorer import format_script_json, round_values
 from gossipsim.results.report.scales import compute_distance_limits, compute_limits
 from gossipsim.results.states import RESULT_STATES
+from gossipsim.results.study import Study
 from gossipsim.utils.containers import group_by
 
 MAX_BYTES = 900_000
@@ -58,7 +59,7 @@ class Player:
         return group_by(self.films, lambda film: film.group)
 
 
-def build_player(results: Results) -> Player | None:
+def build_player(results: Study) -> Player | None:
     """For each cell the first seed with snapshots, as far as space allows; None if there are none."""
     films: list[PlayableRun] = []
     data: list[dict[str, Any]] = []
@@ -93,7 +94,7 @@ def build_player(results: Results) -> Player | None:
     return Player(films, metric_labels, len(runs), script_json)
 
 
-def _find_playable_runs(results: Results) -> list[Run]:
+def _find_playable_runs(results: Study) -> list[Run]:
     """The first run of each cell that has a result and frames."""
     playable = []
     for cell in results.selected_cells:

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 
 from markupsafe import Markup
 
-from gossipsim.results import Cell, Results
-from gossipsim.results.cells import build_grid, list_recorded_metrics
+from gossipsim.results.cells import Cell, build_grid, list_recorded_metrics
 from gossipsim.results.lead import Lead
 from gossipsim.results.metrics import is_error, select_primary_metric
 from gossipsim.results.races import choose_race, get_task_and_model
@@ -16,10 +15,11 @@ from gossipsim.results.report.labels import join_words
 from gossipsim.results.report.opening import Opening
 from gossipsim.results.rivals import get_contest_mode, get_within, name_conditions
 from gossipsim.results.run_metrics import resolve_metric
+from gossipsim.results.study import Study
 
 
 def describe_question(
-    results: Results, cells: Sequence[Cell], lead: Lead, opening: Opening, requested: str | None
+    results: Study, cells: Sequence[Cell], lead: Lead, opening: Opening, requested: str | None
 ) -> Markup:
     """The line for the cells of one task and model. `requested` is the value of `--metric`."""
     if not lead.scores:
@@ -72,7 +72,7 @@ def _describe_ranking(cells: Sequence[Cell], lead: Lead, opening: Opening, reque
     return text
 
 
-def _describe_tuning(results: Results, cells: Sequence[Cell]) -> str:
+def _describe_tuning(results: Study, cells: Sequence[Cell]) -> str:
     names = set()
     for selection in results.selections:
         if (selection.task, selection.model) == get_task_and_model(cells[0]) and selection.chosen and selection.metric:

@@ -16,9 +16,15 @@ from pathlib import Path
 from jinja2 import Environment, FileSystemLoader, StrictUndefined, Template
 from markupsafe import Markup
 
-from gossipsim.results import Results, Run
 from gossipsim.results.cell_names import CellNames
-from gossipsim.results.cells import clamp_rounding_error, format_seeds, format_verdicts, get_full_label, label_metric
+from gossipsim.results.cells import (
+    Run,
+    clamp_rounding_error,
+    format_seeds,
+    format_verdicts,
+    get_full_label,
+    label_metric,
+)
 from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.files import read_json
 from gossipsim.results.lead import Lead, choose_lead, name_figure_metric
@@ -47,12 +53,14 @@ from gossipsim.results.report.tables import (
     build_report_table,
     group_by_folder,
 )
+from gossipsim.results.report.tuning import describe_protocol
 from gossipsim.results.report.typesetting import escape_latex, format_latex_entry
 from gossipsim.results.rivals import compares_topologies
 from gossipsim.results.run_warnings import merge_stored_warnings
 from gossipsim.results.selection import format_edge_warnings, warn_about_sparse_evaluations
 from gossipsim.results.sharing import RUNNING_AT, format_progress
 from gossipsim.results.short_labels import shorten_labels
+from gossipsim.results.study import Study
 from gossipsim.results.within_round import advise_on_axis, advise_on_targets
 from gossipsim.utils.containers import flatten_nested
 from gossipsim.utils.text import escape_markdown
@@ -114,7 +122,7 @@ class Shards:
     picture: Picture | None
 
 
-def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance, metric: str | None = None) -> str:
+def render_page(results: Study, plots: Sequence[Plot], provenance: Provenance, metric: str | None = None) -> str:
     """The text of report.html."""
     stored = results  # the setup has the full labels
     results = shorten_labels(results)
@@ -138,6 +146,7 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance,
         sections=parts,
         player=film,
         selections=results.selections,
+        protocol=describe_protocol(results),
         candidate_names=CellNames(_locate_candidates(results)),
         tuning_pictures=by_section["tuning"],
         edges=format_edge_warnings(results.selections) + warn_about_sparse_evaluations(results.selections),
@@ -168,14 +177,14 @@ def _list_escapes(page: str) -> str:
     return format_script_json(**escapes)
 
 
-def _describe_progress(results: Results) -> str:
+def _describe_progress(results: Study) -> str:
     """A sentence for the copy of a running sweep; otherwise ""."""
     path = results.directory / "resolved.json"
     date = read_json(path).get(RUNNING_AT) if path.is_file() else None
     return f"The sweep is still running. As of {date}, {format_progress(results)}." if date else ""
 
 
-def _locate_candidates(results: Results) -> list[Coordinates]:
+def _locate_candidates(results: Study) -> list[Coordinates]:
     """For each row of the table of tuning, the coordinates of its method."""
     rows = []
     for selection in results.selections:
@@ -222,7 +231,7 @@ def _format_final_value(run: Run, metric: str) -> str:
     return format_number(clamp_rounding_error(value, metric, [run]), metric)
 
 
-def _embed_pictures(results: Results, plots: Sequence[Plot]) -> dict[Path, Picture]:
+def _embed_pictures(results: Study, plots: Sequence[Plot]) -> dict[Path, Picture]:
     """Every figure by its file; embedded while there is space: the user's own, final values, then curves."""
     bytes_left, pictures = MAX_EMBEDDED_BYTES, {}
     for plot in sorted(plots, key=lambda plot: (plot.section != "asked", plot.section != "final", plot.x in COST_AXES)):
@@ -234,7 +243,7 @@ def _embed_pictures(results: Results, plots: Sequence[Plot]) -> dict[Path, Pictu
     return pictures
 
 
-def _describe_plot(results: Results, plot: Plot) -> str:
+def _describe_plot(results: Study, plot: Plot) -> str:
     """The first sentence of a caption. The title of a user's figure is only its name."""
     subject = "The figure"
     content = plot.title
@@ -248,7 +257,7 @@ def _describe_plot(results: Results, plot: Plot) -> str:
     return f"{subject} shows the {content}."
 
 
-def _format_call(results: Results, plot: Plot) -> str:
+def _format_call(results: Study, plot: Plot) -> str:
     if not plot.call:
         return ""
     if plot.task and len(set(map(get_task_and_model, results.cells))) > 1:
@@ -259,9 +268,9 @@ def _format_call(results: Results, plot: Plot) -> str:
 
 
 def _build_sections(
-    results: Results, plots: Sequence[Plot], pictures: Mapping[Path, Picture], metric: str | None
+    results: Study, plots: Sequence[Plot], pictures: Mapping[Path, Picture], metric: str | None
 ) -> list[Section]:
-    styles, parts = Styles.from_results(results), Composition.from_results(results)
+    styles, parts = Styles.from_cells(results.cells), Composition.from_cells(results.cells)
     groups = group_by_folder(results, "tables")
     asked = [plot for plot in plots if plot.section == "asked"]
     page_sections = []
@@ -316,7 +325,7 @@ def _find_plot(opening: Opening, plots: Sequence[Plot]) -> Plot | None:
     return next((plot for plot in plots if plot.section == "final" and plot.subject == opening.subject), None)
 
 
-def _build_shards(results: Results, pictures: Mapping[Path, Picture]) -> list[Shards]:
+def _build_shards(results: Study, pictures: Mapping[Path, Picture]) -> list[Shards]:
     """One entry per distinct partition."""
     return [
         Shards(

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from pathlib import PurePath
 from typing import Any
 
-from gossipsim.results import Results
 from gossipsim.results.cell_names import CellNames
 from gossipsim.results.existing import align_specs
 from gossipsim.results.files import read_json
 from gossipsim.results.private_arguments import OMISSION, find_program, is_own_program, split_commands
 from gossipsim.results.report.labels import join_labels
 from gossipsim.results.report.provenance import Provenance
+from gossipsim.results.study import Study
 from gossipsim.utils.containers import flatten_nested, group_by
 
 MAX_CONFIG_CHARS = 200_000
@@ -45,7 +45,7 @@ class Reproduction:
     configurations: dict[str, str]
 
 
-def plan_reproduction(results: Results, provenance: Provenance) -> Reproduction:
+def plan_reproduction(results: Study, provenance: Provenance) -> Reproduction:
     """The commands that have filled an experiment. Their paths refer to the reader's working directory."""
     paths = [*sorted(results.directory.glob("config_*.json")), results.directory / "config.json"]
     documents = {path.name: read_json(path) for path in paths if path.is_file()}
@@ -106,7 +106,7 @@ def _format_configuration(document: object) -> str:
     return text if len(text) <= MAX_CONFIG_CHARS else f"{text[:MAX_CONFIG_CHARS]}\n... (the rest is in the folder)"
 
 
-def list_run_settings(results: Results) -> dict[str, str]:
+def list_run_settings(results: Study) -> dict[str, str]:
     """The settings that all runs share, and then the others, by the runs that have them. Ends when space runs out."""
     runs = [run for run in results.runs if run.spec]
     names = dict(zip(map(id, runs), CellNames(run.coordinates for run in runs).full, strict=True))

@@ -6,8 +6,7 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from gossipsim.results import Cell, Results, Run
-from gossipsim.results.cells import build_grid, get_full_label
+from gossipsim.results.cells import Cell, Run, build_grid, get_full_label
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY
 from gossipsim.results.numbers import format_budget
 from gossipsim.results.recorded_run import has_one_node
@@ -16,6 +15,7 @@ from gossipsim.results.report.labels import join_labels
 from gossipsim.results.report.page import svg
 from gossipsim.results.report.page.explorer import format_swept_value, name_dimensions
 from gossipsim.results.report.provenance import format_count
+from gossipsim.results.study import Study
 from gossipsim.spec.build import is_spec, iter_specs
 from gossipsim.spec.config.names import format_phases
 from gossipsim.spec.stored_paths import GIVEN
@@ -75,7 +75,7 @@ class Failure:
     traceback: str
 
 
-def build_tiles(results: Results) -> list[Tile]:
+def build_tiles(results: Study) -> list[Tile]:
     """The setup, for the top of the page: what was combined, what was swept, and what all runs share."""
     runs = results.runs
     grid = build_grid(results.cells)
@@ -208,7 +208,7 @@ def _build_network(runs: Sequence[Run], *, with_drawing: bool) -> NetworkSection
     )
 
 
-def format_shards_title(placement: Placement, results: Results) -> str:
+def format_shards_title(placement: Placement, results: Study) -> str:
     """The swept values shared by all cells with this partition, instead of a list of cells."""
     swept = [run.labeled_values for run in results.runs if run.labels["cell"] in placement.cells]
     common = [
