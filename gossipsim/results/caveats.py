@@ -6,13 +6,12 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from gossipsim.results.batch_sizes import is_known_to_depend, list_unequal_batch_sizes
-from gossipsim.results.budgets import departs_from_rehearsal, find_budget_counter, leaves_budget_unspent, read_budget
+from gossipsim.results.budgets import departs_from_rehearsal, leaves_budget_unspent, read_budget
 from gossipsim.results.cell_names import CellNames
-from gossipsim.results.cells import Cell, Run, build_grid, divides_test_set, find_rank_by, get_metric, get_ranking_mode
-from gossipsim.results.coordinates import TOPOLOGY
-from gossipsim.results.differences import list_disparities
+from gossipsim.results.cells import Cell, Run, build_grid, divides_test_set, get_metric, get_ranking_mode
+from gossipsim.results.disparity_notes import explain_disparities
 from gossipsim.results.feasible_sets import is_unconstrained
-from gossipsim.results.metrics import COST_COUNTERS, KNOWN_METRICS, RELATIVE, format_label, is_error
+from gossipsim.results.metrics import KNOWN_METRICS, RELATIVE, format_label, is_error
 from gossipsim.results.negative_errors import CAUSES, ends_negative
 from gossipsim.results.races import choose_race, find_cost_race, get_task_and_model
 from gossipsim.results.recorded_run import is_partial
@@ -29,7 +28,6 @@ from gossipsim.results.running_statistics import (
 from gossipsim.results.setbacks import ends_worse, format_losses
 from gossipsim.results.short_rounds import explain_short_rounds
 from gossipsim.results.states import RESULT_STATES
-from gossipsim.results.targets import parse_cost
 from gossipsim.utils.containers import group_by
 
 _MAX_NAMED_CELLS = 3
@@ -63,7 +61,7 @@ def list_caveats(
     if "sparse evaluations" not in stated:
         caveats.append(_explain_sparse_evaluations(cells, metrics))
     if with_disparities:
-        caveats += [_explain_disparities(cells, [*metrics, *stated]), explain_short_rounds(cells)]
+        caveats += [explain_disparities(cells, [*metrics, *stated]), explain_short_rounds(cells)]
     return [*list_caveats_on_values(cells, metrics), *filter(None, caveats)]
 
 
@@ -292,55 +290,3 @@ def _explain_batch_sizes(cells: Sequence[Cell], metrics: Collection[str]) -> str
                 f"{sizes[-1]}. Set one eval_batch_size to compare the models."
             )
     return ""
-
-
-def _explain_disparities(cells: Sequence[Cell], metrics: Collection[str]) -> str:
-    """The range of everything that differs between rivals, besides their labels and these metrics."""
-    visible = [*build_grid(cells).paths, *metrics]
-    if (cost := parse_cost(find_rank_by(cells) or "")) and cost.name in metrics:  # the totals in its unit add nothing
-        visible.append("bytes_sent" if cost.unit == "bits" else COST_COUNTERS[cost.unit])
-    if counter := find_budget_counter(cells):  # whole rounds never fill it exactly, and a large gap has its own caveat
-        visible.append(counter)
-    omitted = [*visible, "within_round", "last round"]  # these two have their own caveats
-    replacements = {cell.coordinates.graph_replacement for cell in cells}
-    sweeps_network = TOPOLOGY in build_grid(cells).varying or replacements <= {None, "no links"}
-    if sweeps_network and "server" not in replacements:  # a grid lists a server under the name of each graph
-        omitted.append("network")
-    widest: dict[str, tuple[_Value, _Value]] = {}
-    for rivals in group_rivals(cells).values():
-        for name, (low, high) in _find_extremes(rivals, visible):
-            if name not in widest or high.number * widest[name][0].number > widest[name][1].number * low.number:
-                widest[name] = low, high
-    parts = []
-    named: set[str] = set()
-    for name, (low, high) in widest.items():
-        if name in omitted:
-            continue
-        if len(named | {low.cell, high.cell}) > _MAX_NAMED_CELLS:
-            parts.append(f"{name} from {low.text} to {high.text}")
-            continue
-        named |= {low.cell, high.cell}
-        parts.append(f"{name} from {low.text} ({low.cell}) to {high.text} ({high.cell})")
-    return f"Compared entries also differ: {'; '.join(parts)}." if parts else ""
-
-
-def _find_extremes(cells: Sequence[Cell], besides: Collection[str]) -> Iterator[tuple[str, tuple[_Value, _Value]]]:
-    """The lowest and the highest value of each count that differs; for other disparities, two values."""
-    names = _name_cells(cells)
-    complete = [index for index, cell in enumerate(cells) if cell.complete] or [0]
-    # Small differences are not listed, so a cell in the middle could hide an extreme.
-    anchors = {complete[0]}
-    for counter in ("step", "sample_gradients", "bytes_sent", "sim_time"):
-        costs = {index: cells[index].statistics(counter)[0] or 0.0 for index in complete}
-        anchors.add(min(costs, key=costs.__getitem__))
-
-    values: dict[str, list[_Value]] = defaultdict(list)
-    for anchor, other in itertools.product(sorted(anchors), range(len(cells))):
-        if anchor == other:
-            continue
-        for disparity in list_disparities(cells[anchor], cells[other], besides):
-            first, second = disparity.numbers or (0, 1)
-            values[disparity.name].append(_Value(first, disparity.first, names[anchor]))
-            values[disparity.name].append(_Value(second, disparity.second, names[other]))
-    for name, own in values.items():
-        yield name, (min(own, key=lambda value: value.number), max(own, key=lambda value: value.number))

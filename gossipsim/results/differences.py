@@ -43,17 +43,21 @@ _KEY_ONLY = ("trainer.whole_rounds", "trainer.ends_with_all_nodes")
 _IGNORED = {"steps", "epochs", *list_options("recording", "speed"), *_KEY_ONLY}
 """Settings of the trainer that are not compared. The records have the true length."""
 
+_IMPLIED = {"network.links.params.overlap": True, "network.byzantine.on": "model"}
+"""Defaults that a run stores only if its method depends on them."""
+
 _COSTS = ("step", "bytes_sent", "sim_time", "sample_gradients", "function_evals", "hvp_evals")
 _OBJECT = re.compile(re.escape(GIVEN) + r"\w+_([0-9a-f]{6})[0-9a-f]*")
 
 
 class Disparity(NamedTuple):
-    """One thing that differs, with its value in each cell as text. Counts also have their `numbers`."""
+    """One thing that differs, with its value in each cell as text. A count has a range over many cells."""
 
     name: str
     first: str
     second: str
-    numbers: tuple[float, float] | None = None
+    is_count: bool = False
+    is_setting: bool = False
     is_data: bool = False
 
 
@@ -110,13 +114,16 @@ def _compare_namesakes(
 
 
 def _compare_settings(path: str, name: str, first: Any, second: Any, besides: Collection[str]) -> Iterator[Disparity]:
+    first, second = (_IMPLIED.get(path) if value is None else value for value in (first, second))
     if first == second or path in besides or path.removeprefix("trainer.params.") in _IGNORED:
         return
     if not (isinstance(first, Mapping) and isinstance(second, Mapping)) or first.get("class") != second.get("class"):
+        if f"{path}.class" in besides:
+            return
         texts = _format_setting(first), _format_setting(second)
         if texts[0] == texts[1]:  # two Python objects of one class
             texts = _format_setting(first, with_digest=True), _format_setting(second, with_digest=True)
-        yield Disparity(name or path, *texts, is_data=path.partition(".")[0] == "task")
+        yield Disparity(name or path, *texts, is_setting=True, is_data=path.partition(".")[0] == "task")
         return
     for key in dict.fromkeys([*first, *second]):
         if key == "params":
@@ -190,7 +197,7 @@ def _compare_costs(a: Cell, b: Cell) -> Iterator[Disparity]:
         first, second = (cell.statistics(metric)[0] or 0.0 for cell in (a, b))
         if abs(first - second) > COST_TOLERANCE * max(first, second):
             name = "steps" if metric == "step" else metric
-            yield Disparity(name, _format_cost(metric, first), _format_cost(metric, second), (first, second))
+            yield Disparity(name, format_count_value(metric, first), format_count_value(metric, second), is_count=True)
     flags = {
         "within_round": [cell.ends_within_round for cell in (a, b)],
         "uncounted_means": [any(run.summary.get("uncounted_means") for run in cell.runs) for cell in (a, b)],
@@ -216,7 +223,8 @@ def _list_compared_costs(a: Cell, b: Cell) -> list[str]:
     return costs
 
 
-def _format_cost(metric: str, cost: float) -> str:
+def format_count_value(metric: str, cost: float) -> str:
+    """The value of a counter in a remark."""
     if metric == "bytes_sent":
         return format_bytes(cost)
     if metric == "sim_time":
@@ -227,8 +235,7 @@ def _format_cost(metric: str, cost: float) -> str:
 def _compare_protocols(a: Cell, b: Cell) -> Iterator[Disparity]:
     first, second = a.runs[0], b.runs[0]
     if first.candidates != second.candidates:
-        counts = first.candidates, second.candidates
-        yield Disparity("candidates", str(counts[0]), str(counts[1]), counts)
+        yield Disparity("candidates", str(first.candidates), str(second.candidates), is_count=True)
     if first.tuning_seeds and second.tuning_seeds and first.tuning_seeds != second.tuning_seeds:
         yield Disparity("tuning seeds", _format_seeds(first.tuning_seeds), _format_seeds(second.tuning_seeds))
     seeds = [{run.seed for run in cell.runs} for cell in (a, b)]

@@ -3,8 +3,8 @@
 import itertools
 import math
 import statistics
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from decimal import Decimal
 from typing import Literal
 
@@ -122,6 +122,24 @@ def format_bytes(value: float) -> str:
     return _split_bytes(value, None).to_text()
 
 
+def format_byte_range(low: float, high: float) -> str:
+    """Two sizes with two digits, or with as many as tell them apart.
+
+    >>> format_byte_range(4.049e6, 9.254e6), format_byte_range(291.2e3, 3.494e6), format_byte_range(1.02e6, 1.04e6)
+    ('4.0 to 9.3 MB', '291 kB to 3.5 MB', '1.02 to 1.04 MB')
+    """
+    sizes = _split_bytes(low, None), _split_bytes(high, None)
+    for digits in (2, 3):
+        texts = []
+        for size in sizes:
+            decimals = max(0, digits - len(size.mean.partition(".")[0])) if size.unit != "B" else 0
+            texts.append(f"{float(size.mean):.{decimals}f}")
+        if texts[0] != texts[1] or sizes[0].unit != sizes[1].unit:
+            break
+    first, second = (replace(size, mean=text).to_text() for size, text in zip(sizes, texts, strict=True))
+    return f"{texts[0] if sizes[0].unit == sizes[1].unit else first} to {second}"
+
+
 def format_budget(path: str, value: object) -> str:
     """A swept budget with its units; "" for any other setting.
 
@@ -136,6 +154,11 @@ def format_budget(path: str, value: object) -> str:
     limits = read_cost_budget({"params": {"budget": value}})
     if name in WORK_COUNTERS and name in limits:  # the path names the unit
         return f"{limits[name]:,.12g}"
+    return format_limits(limits)
+
+
+def format_limits(limits: Mapping[str, float]) -> str:
+    """The limits of a budget by counter, as in "3 MB and 8 s"."""
     return " and ".join(itertools.starmap(_format_limit, limits.items()))
 
 

@@ -1,6 +1,7 @@
 """A comparison names what differs between its two rows besides the method, and nothing else."""
 
 import json
+import re
 from dataclasses import replace
 
 import pytest
@@ -76,9 +77,10 @@ def test_an_unfair_entry_shows_in_every_table(options, text, recwarn):
     compared = results.to_markdown("test_accuracy", baseline=BASELINE).replace("\\", "")
     assert text in compared
     assert "same other settings" not in compared
-    name = text.partition(":")[0]
+    values = re.findall(r"\d+", text.partition(":")[2])
     for table in (results.to_latex("test_accuracy"), results.to_latex("test_accuracy", columns="strategy")):
-        assert f"% Compared entries also differ: {name} from" in table
+        (note,) = re.findall(r"^% [^.]*(?:\.\w+)* differs: (.*)\.$", table, re.MULTILINE)
+        assert all(value in note for value in values)
 
 
 def test_a_fair_entry_gets_no_remark():
@@ -86,7 +88,31 @@ def test_a_fair_entry_gets_no_remark():
     results = enter(spec=spec, record={"bytes_sent": 1.001e6}, rates=(3, 4))
     assert list(results.compare("test_accuracy", BASELINE).differs) == [""]
     text = results.to_markdown("test_accuracy", columns="strategy", baseline=BASELINE)
-    assert ("Differs" in text, "also differ" in text, "same other settings" in text) == (False, False, True)
+    assert ("Differs" in text, "differs" in text, "same other settings" in text) == (False, False, True)
+
+
+def test_a_default_that_only_one_method_stores_is_no_difference():
+    links = {"class": "gossipsim.network.Links", "params": {"latency": 0.1}}
+
+    def describe(**params):
+        runs = build_method("gossip", {"network.links": links | {"params": links["params"] | params}})
+        runs += build_method("mine", {"network.links": links})
+        return make_results(*runs, swept=["strategy"]).to_markdown().replace("\\", "")
+
+    assert "overlap" not in describe(overlap=True)
+    assert "The setting links.overlap differs: false (gossip) and true (mine)." in describe(overlap=False)
+
+
+@pytest.mark.parametrize(
+    ("path", "values", "record"),
+    [("network.topology.class", ["a.ring", "a.star"], {}), ("trainer.params.steps", [12, 36], {"step": 36})],
+)
+def test_the_swept_setting_is_no_further_difference(path, values, record):
+    runs = []
+    for value, last in zip(values, [RECORD, RECORD | record], strict=True):
+        run = make_run(last | {"test_accuracy": 0.5}, cell=f"{path}={value}", swept={path: value})
+        runs.append(replace(run, spec=build_spec({path: value})))
+    assert "differs" not in make_results(*runs, swept=[path]).to_markdown("test_accuracy")
 
 
 def test_comparison_has_the_row_of_the_baseline_and_bytes_have_units():

@@ -49,8 +49,8 @@ def test_equal_costs_go_to_fewer_steps_or_tie():
 def test_further_marks_and_caveats_follow_the_cost():
     runs = make_decay("cheap", 0.9, price=1), make_decay("fast", 0.5)
     assert Contest(rank(STEPS, *runs).cells, "suboptimality").overall.best.labels["cell"] == "fast"
-    assert "also differ" in rank(STEPS, *runs).to_markdown()
-    assert "also differ" not in rank("bits_to_suboptimality_1e-06", *runs).to_markdown()
+    assert "Traffic differs" in rank(STEPS, *runs).to_markdown()
+    assert "Traffic differs" not in rank("bits_to_suboptimality_1e-06", *runs).to_markdown()
 
 
 def test_error_leads_if_no_cell_reaches_the_target():

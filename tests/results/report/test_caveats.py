@@ -43,8 +43,8 @@ def list_views(results):
     [
         ("LocalThenGossip spent 28%", BUDGET | {"steps": 20}, DIRECT, 8.4e5, 20, True),
         ("spent", BUDGET | {"steps": 900}, DIRECT, 2.9e6, 20, False),
-        ("gradients from 160", {}, DIRECT, 3e6, 70, True),
-        ("gradients from", BUDGET, DIRECT, 3e6, 70, False),
+        ("gradients differs: 160 to 560.", {}, DIRECT, 3e6, 70, True),
+        ("gradients differs", BUDGET, DIRECT, 3e6, 70, False),
     ],
 )
 def test_caveat_is_in_all_views_or_in_none(caveat, trainer, baseline, sent, steps, applies):
@@ -96,4 +96,4 @@ def test_one_node_has_an_accuracy_beside_personal_models():
 @pytest.mark.parametrize("order", [(100, 95, 130), (130, 100, 95), (95, 130, 100)])
 def test_range_of_a_caveat_does_not_depend_on_the_order(order):
     results = make_results(*(make_method(spec(f"own.M{steps}"), {}, 0.8, 1e6, steps) for steps in order))
-    assert "steps from 95 (M95) to 130 (M130)" in repr(results)
+    assert "The number of steps differs: 95 to 130." in repr(results)

@@ -103,7 +103,9 @@ def test_caveat_names_a_network_that_the_sweep_hides(baseline, graphs, is_named)
         runs = [replace(run, summary={"over": "server"}) for run in runs]
     for place in places:
         runs += make_seeds("LocalThenGossip", 0.8, **place)
-    assert ("also differ: network" in make_results(*runs, swept=["strategy", *places[0]]).to_markdown()) == is_named
+    assert (
+        f"The network differs: {baseline} uses" in make_results(*runs, swept=["strategy", *places[0]]).to_markdown()
+    ) == is_named
 
 
 def test_winner_keeps_its_name_among_other_rivals():
