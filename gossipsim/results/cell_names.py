@@ -4,7 +4,8 @@ from collections import Counter
 from collections.abc import Iterable
 from functools import cached_property
 
-from gossipsim.results.coordinates import UNSWEPT, Coordinates, Grid, is_name
+from gossipsim.results.coordinates import COMPONENTS, UNSWEPT, VARIABLE, Coordinates, Grid, is_name
+from gossipsim.results.files import LABELS
 from gossipsim.spec.config.sweep import is_spec_path
 
 SEPARATOR = " · "
@@ -28,6 +29,8 @@ class CellNames:
         self._grid = Grid(rows)
         self._rows = self._grid.cells
         self._labels = list(self._rows[0]) if self._rows else []
+        if all(row.get("model") == VARIABLE for row in self._rows):
+            self._labels = [name for name in self._labels if name != "model"]
         self._varying = [name for name in self._labels if self._grid.count([name]) > 1]
         self._shown = self._labels if len(self._rows) == 1 else self._varying
 
@@ -58,7 +61,12 @@ class CellNames:
 
     @cached_property
     def short(self) -> list[str]:
-        """For legends and sentences. An optimizer is named only if nothing else identifies the cell."""
+        """For legends and sentences. A named method comes first; any other optimizer appears only if it is needed."""
+        if self.has_named_methods:
+            return [
+                ", ".join(filter(None, (row["optimizer"], text)))
+                for row, text in zip(self._rows, self.settings, strict=True)
+            ]
         names = list(map(self._name_without_optimizer, self._rows))
         counts = Counter(names)
         for index, (name, row) in enumerate(zip(names, self._rows, strict=True)):
@@ -66,6 +74,30 @@ class CellNames:
             if not name or counts[name] > 1 or is_baseline:
                 names[index] = ", ".join(filter(None, (name, row["optimizer"])))
         return names
+
+    @cached_property
+    def has_named_methods(self) -> bool:
+        return "optimizer" in self._varying and all("method" in row.axes for row in self._rows)
+
+    @cached_property
+    def settings(self) -> list[str]:
+        """For named methods: the problem and the settings that the method does not determine, such as "wine, ring"."""
+        grid = self._grid
+        labels: list[str] = [name for name in ("task", "model") if name in self._varying]
+        if "model" in labels and grid.count(["task", "optimizer", "model"]) == grid.count(["task", "optimizer"]):
+            labels.remove("model")
+        if "cell" in self._varying and not grid.is_distinct and grid.count(COMPONENTS) < grid.count(LABELS):
+            labels.append("cell")
+        names = []
+        for row in self._rows:
+            swept = (
+                grid.format_settings(row, grid.independent, self._list_named_parts(row)) if "cell" not in labels else ""
+            )
+            names.append(", ".join(filter(None, [*(row[name] for name in labels), swept])))
+        return names
+
+    def _list_named_parts(self, row: Coordinates) -> list[str]:
+        return [path for path in row.swept if is_spec_path(path) and is_name(self._grid.label(row, path))]
 
     def _name(self, row: Coordinates, label: str, bare: Iterable[str] = ()) -> str:
         return self._grid.format_varying(row, list(bare)) if label == "cell" else row[label]
@@ -75,8 +107,12 @@ class CellNames:
         labels = [name for name in self._varying if name != "optimizer"]
         if "cell" in labels and grid.is_distinct and row.swept.keys().isdisjoint(grid.varying):
             labels.remove("cell")
-        named_parts = [path for path in row.swept if is_spec_path(path) and is_name(grid.label(row, path))]
-        return ", ".join(filter(None, (self._name(row, label, named_parts) for label in labels)))
+        return ", ".join(filter(None, (self._name(row, label, self._list_named_parts(row)) for label in labels)))
+
+
+def name_section(task: str, model: str) -> str:
+    """The title of the cells of one task and model."""
+    return task if model == VARIABLE else _join([task, model])
 
 
 def _join(labels: Iterable[str]) -> str:

@@ -547,9 +547,9 @@ def format_tuned_values(cell: Cell) -> str:
 
 
 def name_label(label: str, cells: Sequence[Cell]) -> str:
-    """The heading of a label: "problem" and "method" for the task and the optimizer, if these axes name them."""
-    axes = (axis for axis, replaced in NAMED_AXES.items() if replaced == label)
-    return next((axis for axis in axes if any(axis in cell.runs[0].axis_names for cell in cells)), label)
+    """The heading of a label among these cells; see :meth:`Coordinates.name_label`."""
+    headings = (cell.coordinates.name_label(label) for cell in cells)
+    return next((heading for heading in headings if heading != label), label)
 
 
 def format_seeds(cell: Cell, *, reasons: bool = False) -> str:

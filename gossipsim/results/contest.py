@@ -26,7 +26,7 @@ from gossipsim.results.cells import (
 from gossipsim.results.coordinates import identify_without_graph
 from gossipsim.results.differences import COST_TOLERANCE
 from gossipsim.results.frontier import choose_cost, read_cost
-from gossipsim.results.metrics import is_error
+from gossipsim.results.metrics import is_cost, is_error
 from gossipsim.results.races import Race, choose_race, find_cost_race, get_task_and_model
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.rivals import group_rivals
@@ -170,6 +170,32 @@ class Ranking:
         others = [*self.ranked[1:], *unranked]
         rivals = [cell for cell in others if not self._repeats_best(cell)] or others
         return list(filter(None, map(self.find_doubt, rivals)))
+
+    @cached_property
+    def close_doubts(self) -> list[Doubt]:
+        """The doubts that a headline states. A cell with lost seeds cannot be tested, but may be no real rival."""
+        return [doubt for doubt in self.doubts if not self._is_far_behind(doubt.cell)]
+
+    def _is_far_behind(self, cell: Cell) -> bool:
+        """Whether a cell has lost seeds, and is clearly worse even without them.
+
+        Its remaining seeds must all be worse than each seed of the best cell. They must also lose a test against the
+        best cell, or trail the runner-up, which is then the closer rival.
+        """
+        metric = self.final_metric
+        if not cell.is_biased(metric) or self._is_negative(cell) or is_cost(metric):
+            return False
+        if self.race is not None and any(map(self.race.is_finished_by, cell.complete)):
+            return False
+        sign = 1 if cell.mode(metric) == "max" else -1
+        values = cell.values(metric)
+        highest = max(sign * value for value in values.values())
+        if not all(highest < sign * value for value in self.best.values(metric).values()):
+            return False
+        if any(highest < sign * (get_ranking_mean(other, metric) or 0.0) for other in self.ranked[1:2]):
+            return True
+        gap = compare(self.best, replace(cell, runs=[run for run in cell.complete if run.seed in values]), metric)
+        return gap is not None and gap.significant
 
     def _repeats_best(self, cell: Cell) -> bool:
         """Whether a cell is a copy of the best one, which a sweep has made for another graph that it does not use."""

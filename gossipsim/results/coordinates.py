@@ -25,6 +25,9 @@ TOPOLOGY = "network.topology"
 COMPONENTS = LABELS[:3]
 """Task, model and optimizer. Every cell has them, whether or not they are swept."""
 
+VARIABLE = "x"
+"""The label of the model in `gs.minimize`. The user has no such model, so names leave it out."""
+
 UNSWEPT = "default"
 """The stored label of a cell if nothing is swept."""
 
@@ -75,11 +78,13 @@ class Coordinates(Mapping[str, str]):
         labels: Some or all of task, model, optimizer and cell.
         swept: The swept settings by path, other than whole tasks, models and optimizers.
         graph_replacement: What the strategy uses instead of the configured graph, such as "server"; or None.
+        axes: "problem" and "method", if the user has named the task and the optimizer through these.
     """
 
     labels: Mapping[str, str]
     swept: Mapping[str, Coordinate] = field(default_factory=dict)
     graph_replacement: str | None = None
+    axes: Collection[str] = ()
 
     @classmethod
     def of(cls, labels: Mapping[str, str], values: Mapping[str, Any], names: Mapping[str, str]) -> Coordinates:
@@ -88,7 +93,7 @@ class Coordinates(Mapping[str, str]):
         swept = {path: Coordinate.of(path, values[path], names.get(path)) for path in paths}
         if "strategy" in swept and labels.get("cell") == "default":  # a default chose it after the labels were made
             labels = {**labels, "cell": format_cell_label(["strategy"], [swept["strategy"].label])}
-        return cls(labels, swept)
+        return cls(labels, swept, axes=tuple(axis for axis in NAMED_AXES if axis in names))
 
     def __getitem__(self, name: str) -> str:
         return self.labels[name]
@@ -98,6 +103,10 @@ class Coordinates(Mapping[str, str]):
 
     def __len__(self) -> int:
         return len(self.labels)
+
+    def name_label(self, label: str) -> str:
+        """The heading of a label: "problem" and "method" for the task and the optimizer, if these axes name them."""
+        return next((axis for axis in self.axes if NAMED_AXES[axis] == label), label)
 
     def keep_labels(self, names: Collection[str]) -> Coordinates:
         return replace(self, labels={name: label for name, label in self.items() if name in names})
@@ -184,6 +193,11 @@ class Grid:
         return [path for path in self.paths if self.count([path]) > 1]
 
     @cached_property
+    def independent(self) -> list[str]:
+        """The varying paths whose values do not follow from the task, the model and the optimizer."""
+        return [path for path in self.varying if self.count([*COMPONENTS, path]) > self.count(COMPONENTS)]
+
+    @cached_property
     def is_distinct(self) -> bool:
         """Whether the swept settings tell all cells apart. Two cells may differ only in the contents of a file."""
         names = {
@@ -195,10 +209,14 @@ class Grid:
         """Such as "topology=ring, lr=0.1". The paths in `bare` show only their label."""
         if not self.is_distinct:
             return cell["cell"]
+        return self.format_settings(cell, self.varying, bare) or "–"  # a baseline has none of them
+
+    def format_settings(self, cell: Coordinates, paths: Sequence[str], bare: Collection[str] = ()) -> str:
+        """:meth:`format_varying` for some paths; "" if the cell has none of them."""
         texts = []
-        for path, label in self._list_short_labels(cell, self.varying).items():
+        for path, label in self._list_short_labels(cell, paths).items():
             texts.append(label if path in bare else f"{self.shorten(path)}={label}")
-        return ", ".join(texts) or "–"  # a baseline has none of them
+        return ", ".join(texts)
 
     def format_shared(self) -> str:
         """The swept settings that :meth:`format_varying` leaves out."""

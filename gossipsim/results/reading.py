@@ -356,9 +356,9 @@ class Results:
         return plot(self, metric, x, ax, colors=colors, records=records, figure=figure, **options)
 
     def protocol(self) -> str:
-        """A paragraph on the tuning: values tried, candidates, metric, seeds and winners.
+        """A paragraph on the budget and the tuning: values tried, candidates, metric, seeds and winners.
 
-        If the entries of `method` differ in their strategy, it states that, too. It is "" if neither applies.
+        If the entries of `method` differ in their strategy, it states that, too. It is "" if none of these applies.
         """
         from gossipsim.results.report.tuning import describe_protocol
 
@@ -379,6 +379,7 @@ class Results:
             A ``pandas.DataFrame`` with a row per cell other than the baselines: the swept settings, `difference`
             (method minus baseline), its 95% interval from `low` to `high`, `p`, `p_holm` (corrected for all tested
             rows), the number of seeds `n`, `lost_seeds`, which have no value in one of the two cells, and `differs`.
+            Named problems and methods have the columns `problem` and `method`, as in :meth:`to_pandas`.
             `differs` lists other differences between the two cells, such as steps, bytes or candidates, with both
             values. Interval and p-values are NaN with one seed, without variance, or if a seed has diverged or raised.
             Errors that span orders of magnitude are tested on a log scale, and also have `factor`, `factor_low` and

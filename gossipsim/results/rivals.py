@@ -1,7 +1,8 @@
 """Rivals: the cells that compete with each other, because they agree in all conditions.
 
 The user names the *conditions* in `within`. By default, they are what a user cannot choose, such as the data, the links
-and the budget. All other settings are a choice. A sweep that this default misreads gets `within`, and no further rule.
+and the budget. Among named methods, the graph is a condition, too. All other settings are a choice. A sweep that this
+default misreads gets `within`, and no further rule.
 """
 
 from collections import Counter
@@ -46,11 +47,35 @@ def get_within(cells: Sequence[Cell]) -> Sequence[str] | None:
     return cells[0].runs[0].within if cells else None
 
 
-def list_conditions(cells: Sequence[Cell]) -> list[str]:
-    """The settings that divide these cells into rivals. Tasks and models always do."""
+def list_fixed_settings(cells: Sequence[Cell]) -> Sequence[str] | None:
+    """The conditions, if a baseline that lacks one competes under each of its values; otherwise None.
+
+    These come from `within`, or from named methods that have run on several networks.
+    """
     within = get_within(cells)
     if within is not None:
-        return list(dict.fromkeys(["task", "model", *within]))
+        return within
+    networks = _list_networks_of_methods(cells)
+    return [*_infer_conditions(cells), *networks] if networks else None
+
+
+def _list_networks_of_methods(cells: Sequence[Cell]) -> list[str]:
+    """The parts of the network that are swept besides named methods. A method's own graph is not among them."""
+    if len({cell.runs[0].axis_names.get("method") for cell in cells} - {None}) < 2:
+        return []
+    grid = Grid(cell.coordinates.replace_labels(**cell.runs[0].method_labels) for cell in cells)
+    return [path for path in grid.independent if path.startswith(_NETWORK_PARTS)]
+
+
+def list_conditions(cells: Sequence[Cell]) -> list[str]:
+    """The settings that divide these cells into rivals. Tasks and models always do."""
+    fixed = list_fixed_settings(cells)
+    if fixed is None:
+        return _infer_conditions(cells)
+    return list(dict.fromkeys(["task", "model", *fixed]))
+
+
+def _infer_conditions(cells: Sequence[Cell]) -> list[str]:
     linked = [cell for cell in cells if not has_one_node(cell.runs[0])] or cells
     grid = build_grid(linked)
     conditions = ["task", "model"]
@@ -84,11 +109,11 @@ def _read_strategy_class(cell: Cell) -> str:
 def group_rivals(cells: Sequence[Cell]) -> dict[tuple[str, ...], list[Cell]]:
     """The cells among which every view names the best, by the labels of their conditions.
 
-    A baseline that lacks a setting of `within` is in each group that it fits.
+    A baseline that lacks one of the :func:`list_fixed_settings` is in each group that it fits.
     """
     grid = build_grid(cells)
     conditions = list_conditions(cells)
-    if get_within(cells) is not None:
+    if list_fixed_settings(cells) is not None:
         return _group_with_baselines(cells, grid, conditions)
     if "network.nodes" not in conditions and _has_baseline_on_one_node(cells):
         return group_by(
@@ -133,7 +158,7 @@ def _fits(place: Sequence[str], other: Sequence[str]) -> bool:
 
 
 def read_condition(cells: Sequence[Cell], grid: Grid, path: str) -> list[str]:
-    """The label of each cell in a setting of `within`; "" for a cell that lacks the setting."""
+    """The label of each cell in a fixed setting; "" for a cell that lacks the setting."""
     labels = [_read_label(cell, grid, path) for cell in cells]
     if path != TOPOLOGY and not path.startswith(f"{TOPOLOGY}."):
         return labels

@@ -37,10 +37,10 @@ class MergedWarning(NamedTuple):
 
 
 def list_settings(coordinates: Coordinates, tuned: Mapping[str, Any] | None) -> Settings:
-    settings = {name: coordinates[name] for name in COMPONENTS}
+    settings = {coordinates.name_label(name): coordinates[name] for name in COMPONENTS}
     settings |= {path: coordinate.short_label for path, coordinate in coordinates.swept.items()}
     if tuned:
-        settings["optimizer"] = tuned["optimizer"]
+        settings[coordinates.name_label("optimizer")] = tuned["optimizer"]
         settings |= {path: format_tuned_value(value) for path, value in tuned["params"].items()}
     return settings
 

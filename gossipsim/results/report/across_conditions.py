@@ -49,7 +49,7 @@ def _describe_winners(standings: Sequence[Standing], places: _Places) -> str:
     clauses = [_describe_winner(group, places) for group in sorted(by_winner.values(), key=len, reverse=True)]
     leads = [standing for standing in standings if standing.has_lead and not standing.is_error_of_one_seed]
     text = f"{'; '.join(clauses)}{within}{_describe_verdicts(leads, places)}."
-    if doubted := [lead for lead in leads if _word_verdict(lead) == _SIGNIFICANT and not lead.ranking.is_clear]:
+    if doubted := [lead for lead in leads if _word_verdict(lead) == _SIGNIFICANT and lead.ranking.close_doubts]:
         text += f" The lead over a third cell is uncertain {places.name(doubted)}."
     return text
 

@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from gossipsim.results.cells import Cell
+from gossipsim.results.cells import Cell, name_label
 from gossipsim.results.contest import Doubt, Reason, doubt_comparison
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.effects import Margin, PairTests, run_pair_tests
@@ -165,7 +165,7 @@ def measure_effects(cells: Sequence[Cell], settings: Mapping[str, Setting], metr
     sharing = sum(is_method for *_, is_method in tested.values()) or len(tested)
     effects = []
     for names, tests, is_method in tested.values():
-        title = " and ".join(map(short_names.__getitem__, names))
+        title = " and ".join(name_label(short_names[name], cells) for name in names)
         largest = name_margin(next(iter(tests.margins), None), names, metric)
         significant = name_margin(tests.find_significant(sharing), names, metric)
         effects.append(Effect(title, tests, largest, significant, is_method))

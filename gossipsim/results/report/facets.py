@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from gossipsim.results.cells import Cell
+from gossipsim.results.cells import Cell, build_grid
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.report.composition import ONE_NODE, Composition
 from gossipsim.results.report.style import Styles
@@ -160,6 +160,8 @@ def list_settings(
     """The settings in which cells differ: conditions, the topology first, then methods; those with few values first."""
     styles = replace(styles, topologies=parts.name_topologies(without))
     paths = [path for path in (TOPOLOGY, "task", "model", "optimizer", *parts.paths()) if path not in without]
+    if all("method" in cell.coordinates.axes for cell in cells) and "strategy" not in build_grid(cells).independent:
+        paths = [path for path in paths if path != "strategy"]  # the user's name for the method covers it
     settings: dict[str, Setting] = {path: partial(read_setting, path, styles, parts) for path in paths}
     counts = {path: count_values(cells, [setting]) for path, setting in settings.items()}
     methods = (TOPOLOGY,) if styles.compares_topologies else METHODS

@@ -36,7 +36,7 @@ from gossipsim.results.report.curves import choose_x_axis, explain_missing_axis
 from gossipsim.results.report.facets import MAX_UNSPLIT_CURVES
 from gossipsim.results.report.metrics import list_step_metrics
 from gossipsim.results.report.style import Styles
-from gossipsim.results.rivals import compares_topologies, get_within, group_rivals, is_condition
+from gossipsim.results.rivals import compares_topologies, group_rivals, is_condition, list_fixed_settings
 from gossipsim.results.targets import Cost, parse_cost
 from gossipsim.spec.config import Figure
 from gossipsim.spec.config.trainer_options import WORK_COUNTERS
@@ -125,7 +125,7 @@ def _opens_with_curves(cells: Sequence[Cell], lead: Lead) -> bool:
 def _open_with_cost(cells: Sequence[Cell], cost: Cost, *, is_reached: bool) -> Opening:
     if is_reached and len(cells) > 1:
         reached = [cell for cell in cells if not cell.is_biased(cost.name)]
-        if number := _choose_number(reached, fixed=get_within(cells) or ()):
+        if number := _choose_number(reached, fixed=list_fixed_settings(cells) or ()):
             return Opening("target", cells, cost.name, number)
         if not is_error(cost.metric):
             return Opening("target", cells, cost.name, _choose_setting(cells))

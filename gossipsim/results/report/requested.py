@@ -191,7 +191,7 @@ def list_differences(results: Study, metric: str, baseline: Baseline) -> list[di
         raise ValueError(f"{metric!r} is not a metric; there are {', '.join(results.metrics)}")
     table = build_cell_table(_select_cells(results, ()), [metric])
     differences = _compare_cells(results, table, table.metrics[0], baseline)
-    if unmatched := [each.labels for each in differences if each.baseline is None]:
+    if unmatched := [_name_labels(each) for each in differences if each.baseline is None]:
         more = f", and of {len(unmatched) - 1} more" if len(unmatched) > 1 else ""
         lack = "has a result to compare with" if baseline == FRONTIER else "has the other settings of"
         issue_warning(
@@ -201,11 +201,19 @@ def list_differences(results: Study, metric: str, baseline: Baseline) -> list[di
         )
     # With other data, the two values do not even measure the same thing.
     if other_data := [each for each in differences if any(other.is_data for other in each.disparities)]:
-        text = f"{other_data[0].labels} and its baseline have different data; see the column `differs`"
+        text = f"{_name_labels(other_data[0])} and its baseline have different data; see the column `differs`"
         issue_warning(WarningText("unfair-comparison", text), ExperimentWarning, stacklevel=3)
-    if baseline == FRONTIER:
-        return [each.to_row() | {"baseline": each.baseline_labels or None} for each in differences]
-    return [each.to_row() for each in differences]
+    rows = []
+    for each in differences:
+        row = each.cell.runs[0].axis_names | each.to_row()
+        if baseline == FRONTIER:
+            row["baseline"] = each.baseline_labels or None
+        rows.append(row)
+    return rows
+
+
+def _name_labels(difference: Difference) -> dict[str, Any]:
+    return {difference.cell.coordinates.name_label(name): label for name, label in difference.labels.items()}
 
 
 def _compare_cells(results: Study, table: Table, metric: str, baseline: Baseline) -> list[Difference]:

@@ -30,7 +30,7 @@ from gossipsim.results.report.metrics import format_mean, format_price, is_share
 from gossipsim.results.report.opening import Opening
 from gossipsim.results.report.references import ReferenceCell, match_references, name_owner
 from gossipsim.results.report.style import Styles
-from gossipsim.results.rivals import METHODS, compares_topologies, get_within, list_conditions
+from gossipsim.results.rivals import METHODS, compares_topologies, get_within, list_conditions, list_fixed_settings
 from gossipsim.results.targets import read_metric
 
 _STALLED_CHANGE = 0.1  # at the slowest usual rate, 1/sqrt(k), an error falls by 29% in the second half
@@ -253,7 +253,7 @@ class Standing:
 
     def _describe_third_cells(self) -> Iterator[str]:
         """The cells besides the rival that the best one is not shown to beat. With one seed, it beats none."""
-        doubts = [doubt for doubt in self.ranking.doubts if self.duel and doubt.cell is not self.duel.rival]
+        doubts = [doubt for doubt in self.ranking.close_doubts if self.duel and doubt.cell is not self.duel.rival]
         if level := [doubt.cell for doubt in doubts if doubt.reason == "equal"]:
             yield f"The best is level with {self._list_names(level)}."
         uncertain = [doubt.cell for doubt in filter(self._needs_words, doubts)]
@@ -443,13 +443,19 @@ def _list_rankings(opening: Opening, contest: Contest, settings: Mapping[str, Se
     A figure may ask for others: its `lines` are compared whatever they differ in, and each of its `panels` by itself.
     `within` takes precedence.
     """
-    if get_within(opening.cells) is not None:
+    if list_fixed_settings(opening.cells) is not None and not _follows_figure(opening):
         named = _name_rankings_within(contest)
     else:
         rankings, conditions = _group_for_figure(opening, contest, settings)
         named = _name_rankings(rankings, conditions)
     compared = [(name, ranking) for name, ranking in named if len(ranking.cells) > 1]
     return compared or [("", contest.overall)]
+
+
+def _follows_figure(opening: Opening) -> bool:
+    """Whether the lines or the panels of a figure decide which cells are compared."""
+    figure = opening.figure
+    return figure is not None and bool(figure.lines or figure.panels) and get_within(opening.cells) is None
 
 
 def _group_for_figure(
@@ -496,7 +502,9 @@ def _choose_names(
     opening: Opening, cells: Sequence[Cell], styles: Styles, parts: Composition
 ) -> tuple[dict[str, Setting], Setting | None]:
     """The settings that name the lines of some rivals, and the one along these lines."""
-    fixed = [path for path in get_within(cells) or () if path not in METHODS]  # a baseline may lack them
+    fixed = []  # a baseline may lack them
+    if not _follows_figure(opening):
+        fixed = [path for path in list_fixed_settings(opening.cells) or () if path not in METHODS]
     settings = list_settings(cells, styles, parts, fixed)
     over = opening.over
     if opening.is_over_number and over not in fixed and len({cell.swept.get(over) for cell in cells}) > 1:

@@ -48,10 +48,10 @@ from gossipsim.results.report.facets import (
 from gossipsim.results.report.labels import format_range, join_labels, join_words
 from gossipsim.results.rivals import (
     compares_topologies,
-    get_within,
     group_rivals,
     is_comparable,
     list_conditions,
+    list_fixed_settings,
     name_conditions,
     read_condition,
 )
@@ -174,7 +174,7 @@ class Table:
             columns=titles,
             metrics=[self.pivot_metric] * len(titles),
             rows=rows,
-            column_setting=join_words(self.heads),
+            column_setting=join_words(self.headings),
         )
 
     def label(self, metric: str) -> str:
@@ -492,7 +492,7 @@ def build_pivot_table(
         _build_pivot_rows(lines, row_axes, titles, contest),
         list(cells),
         pivot_metric=metric,
-        column_axes=list(map(grid.shorten, column_axes)),
+        column_axes=[name_label(grid.shorten(axis), cells) for axis in column_axes],
         column_values=[headings[title] for title in titles],
         caveats=contest.list_caveats(),
     )
@@ -505,7 +505,7 @@ def _fill_pivot(
 
     A baseline without the columns' setting stands in each column that it fits, unless another cell is there.
     """
-    if TOPOLOGY in column_axes and TOPOLOGY in (get_within(cells) or ()):
+    if TOPOLOGY in column_axes and TOPOLOGY in (list_fixed_settings(cells) or ()):
         places = _drop_missing_graphs(cells, places, column_axes.index(TOPOLOGY))
     matches = match_baselines(column for _, column in places)
     lines: dict[Place, dict[str, Cell]] = {}
@@ -584,7 +584,7 @@ def build_comparison_table(cells: Sequence[Cell], settings: Mapping[str, Setting
         shared,
         metric,
         caveats=contest.list_caveats(),
-        column_setting=join_words(shorten_paths(list(columns))),
+        column_setting=join_words([name_label(name, cells) for name in shorten_paths(list(columns))]),
     )
 
 

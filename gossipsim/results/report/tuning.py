@@ -6,10 +6,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from gossipsim.results.budgets import read_budget
 from gossipsim.results.cell_names import CellNames
 from gossipsim.results.cells import Cell, Run, format_tuned_value, format_tuned_values, get_metric, label_metric
 from gossipsim.results.metrics import AVERAGED_MODEL, NODE_MODELS
-from gossipsim.results.report.labels import join_words
+from gossipsim.results.numbers import format_limits
+from gossipsim.results.report.labels import join_names, join_words
 from gossipsim.results.report.provenance import format_count
 from gossipsim.results.report.strategies import describe_strategies
 from gossipsim.results.rivals import METHODS
@@ -27,7 +29,26 @@ _PREFIXES = {"optimizer": "", "strategy": "strategy."}  # of parameters, since a
 
 def describe_protocol(results: Study) -> str:
     """The paragraph of :meth:`gossipsim.results.Results.protocol`."""
-    return f"{_describe_tuning(results)} {describe_strategies(results.cells)}".strip()
+    parts = [_describe_budgets(results), _describe_tuning(results), describe_strategies(results.cells)]
+    return " ".join(filter(None, parts))
+
+
+def _describe_budgets(results: Study) -> str:
+    """Such as "Each run had a budget of 3 MB."; "" if no run has one."""
+    cells = [cell for cell in results.cells if (cell.complete or cell.runs)[0].spec]
+    by_budget = group_by(cells, lambda cell: format_limits(read_budget(cell)))
+    if not any(by_budget):
+        return ""
+    if len(by_budget) == 1:
+        return f"Each run had a budget of {next(iter(by_budget))}."
+    if any(path.startswith("trainer.params.budget") for path in results.swept):
+        return f"The runs had budgets of {'; '.join(filter(None, by_budget))}."
+    names = _name_methods(results)
+    clauses = []
+    for budget, members in by_budget.items():
+        methods = join_names(list(dict.fromkeys(names[_identify(cell)] for cell in members)))
+        clauses.append(f"{budget or 'not limited'} for {methods}")
+    return f"The budget of a run was {', and '.join(clauses)}."
 
 
 def _describe_tuning(results: Study) -> str:
@@ -83,8 +104,13 @@ def _find_widening(results: Study, selection: Selection) -> int:
 
 def _describe_untuned(results: Study) -> str:
     names = _name_methods(results)
-    untuned = [names[_identify(cell)] for cell in results.cells if cell.tuned is None]
-    return f" We did not tune {join_words(untuned)}." if untuned else ""
+    tuned = {selection.optimizer for selection in results.selections}
+    untuned = []
+    for cell in results.cells:
+        method = cell.runs[0].axis_names.get("method")
+        if cell.tuned is None:
+            untuned.append(method if method and method not in tuned else names[_identify(cell)])
+    return f" We did not tune {join_words(list(dict.fromkeys(untuned)))}." if untuned else ""
 
 
 def _describe_search(results: Study, *, is_brief: bool) -> str:
@@ -176,8 +202,14 @@ def _identify(cell: Cell) -> tuple[str, ...]:
 def _name_methods(results: Study) -> dict[tuple[str, ...], str]:
     """A short name for each method in each setting, such as "SGD with gossip"."""
     cells = [*results.cells, *(selection.standing for selection in results.selections)]
-    groups = group_by(cells, lambda cell: (cell.labels["task"], cell.labels["model"], cell.labels["cell"])).values()
-    settings = CellNames([members[0].coordinates.replace_labels(optimizer="") for members in groups]).short
+    names = CellNames(cell.coordinates.replace_labels(**cell.runs[0].method_labels) for cell in cells)
+    if names.has_named_methods:
+        groups = [[cell] for cell in cells]
+        settings = names.settings
+    else:
+        by_setting = group_by(cells, lambda cell: (cell.labels["task"], cell.labels["model"], cell.labels["cell"]))
+        groups = list(by_setting.values())
+        settings = CellNames([members[0].coordinates.replace_labels(optimizer="") for members in groups]).short
     word = " on " if all("problem" in cell.runs[0].axis_names for cell in cells) else " with "
     return {
         _identify(cell): word.join(filter(None, (cell.runs[0].method_labels["optimizer"], setting)))
