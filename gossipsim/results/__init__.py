@@ -42,11 +42,13 @@ Caveats
     feasible_sets       which runs have the same sets
     caveats             the caveats that every view shows
     differences         what else differs between two cells
+    disparity_notes     the sentences about that, for many cells
     budgets             budgets that were not spent
     short_rounds        a shorter last round
     within_round        evaluations within a round
     running_statistics  averaged statistics of BatchNorm
     batch_sizes         evaluations in batches of different sizes
+    failures            why a run has diverged or failed
     setbacks            runs that end worse than they began
     versions            differing versions of libraries
     run_warnings        merges the warnings of runs

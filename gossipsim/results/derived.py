@@ -7,7 +7,7 @@ from gossipsim.results.files import read_json, unique_names
 from gossipsim.utils.write_errors import wrap_write_errors
 
 _SUMMARIES = ("report.html", "results.csv", "results_mean.csv", "summary.json", "README.md", "check.md")
-_SUFFIXES = {"tables": (".tex", ".md"), "plots": (".png", ".pdf")}
+_SUFFIXES = {"tables": (".tex", ".md"), "plots": (".png", ".pdf", ".svg")}
 
 
 def remove_derived_files(experiment: Path) -> None:

@@ -12,6 +12,7 @@ _IN_TEXT = re.compile(
     rf"""|(?<![\w/\\.>)\]}}*!~]){_START}[^\s"'`,;:()\[\]]*"""
 )
 _WHOLE = re.compile(rf"([a-z]{{2,}}:)??({_START}[^\n:]*)")  # inputs.json has names such as "file:PATH"
+_DIGEST = re.compile(r"<[0-9a-f]{8}>/")
 
 
 def hide_paths(value: Any) -> Any:
@@ -29,6 +30,19 @@ def hide_paths(value: Any) -> Any:
     if whole and " -" not in value and " /" not in value:  # these would be arguments of a command
         return (whole[1] or "") + _hide_folder(whole[2])
     return _IN_TEXT.sub(lambda match: _hide_folder(match[0]), value)
+
+
+def drop_folders(value: Any) -> Any:
+    """Like :func:`hide_paths`, but each path becomes the name of its file.
+
+    >>> drop_folders({"path": "/data/a.csv"}), drop_folders("/home/ada/work/study.json:29: lr: too large")
+    ({'path': 'a.csv'}, 'study.json:29: lr: too large')
+    """
+    if isinstance(value, dict):
+        return {drop_folders(name): drop_folders(element) for name, element in value.items()}
+    if isinstance(value, list):
+        return [drop_folders(element) for element in value]
+    return _DIGEST.sub("", hide_paths(value)) if isinstance(value, str) else value
 
 
 def hide_paths_in_code(source: str) -> str:

@@ -60,7 +60,7 @@ __all__ = ["Provenance", "build", "plots", "write_readme"]
 
 
 def plots(source: Path | str | Results) -> list[Path]:
-    """Draws ``plots/`` of an experiment and returns the PNG files; each has a PDF of the same name."""
+    """Draws ``plots/`` of an experiment and returns the PNG files; each has a PDF and an SVG file of the same name."""
     from gossipsim.results.report.figures.draw import draw_plots
 
     results = hide_paths_in_labels(load_whole(source))

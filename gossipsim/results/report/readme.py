@@ -34,7 +34,7 @@ _README = """\
 | `results_mean.csv` | one row per cell: mean, standard deviation, half the 95% confidence interval |
 | `tables/<task>/<model>.tex`, `.md` | tables for papers, more in `<model>/`; `gossipsim table` creates others |
 | `report.html` | one self-contained page: tables, curves, topologies, data |
-| `plots/<name>.png`, `.pdf` | the figures defined in the configuration |
+| `plots/<name>.png`, `.pdf`, `.svg` | the figures defined in the configuration |
 | `plots/<task>/<model>/` | curves, also against bytes and simulated time; `steps/`: metrics logged per step |
 | `plots/<task>/partition*.*` | samples of each class on each node |
 | `runs/<task>/<model>/<optimizer>/<cell>/seed_<s>/` | one run: |

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from xml.etree import ElementTree
 
 import numpy as np
 import pytest
@@ -283,6 +284,19 @@ def test_table_header_sorts_its_column(tab: Any) -> None:
     assert values == sorted(values)
 
 
+@pytest.mark.parametrize(
+    "labels",
+    [
+        ["-1", "1e-05", "0.05", "0.3", "30.0", "1,200", "1000000.0"],
+        ["Adam(lr=0.3)", "SGD", "SGD(lr=0.05)", "SGD(lr=0.3)"],
+        ["900 B", "300 kB", "3 MB"],
+        ["top-2", "top-10"],
+    ],
+)
+def test_labels_sort_by_their_numbers(labels: list[str], opened: tuple[Any, list[str], list[str]]) -> None:
+    assert opened[0].evaluate("(labels) => labels.toReversed().sort(compareLabels)", labels) == labels
+
+
 def test_page_scrolls_only_vertically_on_a_phone(browser: Any, file: Path) -> None:
     context = browser.new_context(viewport={"width": 390, "height": 800}, has_touch=True, is_mobile=True)
     tab = context.new_page()
@@ -309,6 +323,24 @@ def test_printed_page_is_white_and_expanded(browser: Any, file: Path) -> None:
     tab.evaluate("dispatchEvent(new Event('afterprint'))")
     assert tab.locator("details:not([open])").count() == closed
     context.close()
+
+
+@pytest.mark.skipif(not shutil.which("pdftotext"), reason="needs pdftotext")
+def test_printed_page_has_every_column(tab: Any, tmp_path: Path) -> None:
+    columns = [f"{column}0.1234±0.0056" for column in range(100, 130)]
+    table = tab.locator("#section-0 table.ranked")
+    table.evaluate(
+        """(table, texts) => texts.forEach((text) => {
+          for (const row of table.rows) row.appendChild(row.lastElementChild.cloneNode()).textContent = text;
+        })""",
+        columns,
+    )
+    entries = table.locator("td.number").all_text_contents()
+    tab.pdf(path=tmp_path / "page.pdf", format="A4")
+    printed = subprocess.check_output(["pdftotext", "-raw", tmp_path / "page.pdf", "-"], text=True)
+    printed = "".join(printed.split())
+    assert [text for text in entries if "".join(text.split()) not in printed] == []
+    assert tab.locator(".paper").count() == 0
 
 
 def test_script_in_a_name_does_not_run(browser: Any, tmp_path: Path) -> None:
@@ -340,7 +372,11 @@ def run_shown_call(tab: Any) -> Any:
     return scope["ax"]
 
 
-def test_chosen_view_survives_a_reload_and_has_a_call_that_draws_it(tab: Any) -> None:
+def test_chosen_view_survives_a_reload_and_has_a_call_that_draws_it(
+    tab: Any, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(file.parent)
+    assert file.parent.name not in tab.locator(f"{EXPLORER} .call").inner_text()
     run_shown_call(tab)
     tab.locator(f"{EXPLORER} .split").select_option(label="optimizer")
     tab.locator(f"{EXPLORER} .paint").select_option(label="topology")
@@ -427,11 +463,15 @@ def test_each_table_of_a_lone_report_exports_what_it_shows(dark_tab: Any, tmp_pa
 def test_each_figure_of_a_lone_report_is_saved_on_white(dark_tab: Any) -> None:
     tab = dark_tab
     buttons = tab.locator("button", has_text="PNG").all()
-    assert len(buttons) > 5
+    assert len(buttons) == tab.locator("button", has_text="SVG").count() > 5
     for button in buttons[:8]:
         with Image.open(save(tab, button)) as image:
             assert image.convert("RGBA").getpixel((0, 0)) == (255, 255, 255, 255)
             assert image.convert("L").getextrema()[0] < 130
+            assert image.width > 2000
+    assert (
+        ElementTree.parse(save(tab, tab.locator("figure button", has_text="SVG").first)).getroot().tag.endswith("svg")
+    )
     drawing = save(tab, tab.locator(f"{EXPLORER} button", has_text="SVG")).read_text()
     assert "fill: rgb(90, 102, 117)" in drawing  # the text of the light page
     assert tab.evaluate("isDark()")
@@ -442,6 +482,8 @@ def test_a_phone_shows_the_first_table_and_the_values_of_a_point_whole(browser: 
     tab = context.new_page()
     tab.goto(file.as_uri())
     assert tab.locator(".comparison .scroll").evaluate("(one) => one.scrollWidth <= one.clientWidth")
+    heading = tab.locator(".comparison td").first.evaluate("(one) => getComputedStyle(one, '::before').content")
+    assert heading == '"optimizer"'
     tab.locator(f"{EXPLORER} .band").uncheck()
     tab.locator(f"{EXPLORER} .split").select_option("none")
     chart = tab.locator(f"{EXPLORER} .chart")
@@ -506,8 +548,10 @@ def test_the_command_of_the_page_repeats_the_experiment_elsewhere(
     tab.goto(page.as_uri())
     tab.evaluate("document.querySelectorAll('details').forEach((one) => { one.open = true; })")
     assert "trainer.params.steps = 2" in tab.locator("#settings").inner_text()
-    for name in tab.locator("#reproduce p", has_text="these files").locator("code").all_text_contents():
-        shutil.copy(file if name == file.name else save(tab, tab.locator(f"button[value='{name}']")), reader / name)
+    for name in tab.locator("#reproduce .needed code:first-child").all_text_contents():
+        with tab.expect_download() as download:
+            tab.locator("#reproduce button", has_text=f"Save {name}").click()
+        download.value.save_as(reader / download.value.suggested_filename)
     commands = tab.locator("#reproduce pre").first.inner_text()
     tab.close()
     subprocess.run(["bash", "-ec", commands], check=True, cwd=reader, env=environment)

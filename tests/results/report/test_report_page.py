@@ -1,6 +1,7 @@
 import base64
 import gzip
 import hashlib
+import io
 import json
 import re
 import subprocess
@@ -11,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from PIL import Image
 
 from gossipsim.results import load, report
 from gossipsim.results.report.facets import MAX_LINES
@@ -86,9 +88,14 @@ def test_page_loads_nothing(page: Page) -> None:
 
 def test_page_is_small_and_its_images_are_the_plots(page: Page, directory: Path) -> None:
     assert len(page.source.encode()) < 8_000_000
-    embedded = [str(a["src"]).partition(",")[2] for tag, a in page.tags if tag == "img"]
-    plots = {path.read_bytes() for path in directory.rglob("*.png")}
-    assert {base64.b64decode(image) for image in embedded} == plots
+    plots = {path.read_bytes(): path.with_suffix(".png") for path in directory.rglob("*.svg")}
+    images = {gzip.decompress(base64.b64decode(a["data-drawing"])): a["src"] for tag, a in page.tags if tag == "img"}
+    assert images.keys() == plots.keys()
+    assert len(plots) == len(list(directory.rglob("*.png")))
+    for drawing, source in images.items():
+        preview = io.BytesIO(base64.b64decode(source.partition(",")[2]))
+        shown, stored = (np.asarray(Image.open(file).convert("RGB"), int) for file in (preview, plots[drawing]))
+        assert np.abs(shown - stored).mean() < 1  # of 255
     assert all(a.get("alt") for tag, a in page.tags if tag == "img")
 
 

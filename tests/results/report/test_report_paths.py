@@ -11,7 +11,7 @@ from gossipsim.results.files import write_json
 from gossipsim.results.matching import select_figure_cells
 from gossipsim.results.report import Provenance, build, hide_paths_in_labels
 from gossipsim.results.report.figures.settings import Plot, save_plot
-from gossipsim.results.report.page.reproduction import plan_reproduction
+from gossipsim.results.report.page.reproduction import NeededFile, plan_reproduction
 from gossipsim.spec.config import Figure as FigureConfig
 from tests.helpers import config
 from tests.results.in_memory import make_results, make_run
@@ -35,7 +35,7 @@ def test_page_has_no_absolute_path(tmp_path):
 def test_figure_has_the_key_but_not_the_command(tmp_path):
     plot = Plot(png=tmp_path / "loss.png", title="loss", task="", model="", section="curves", x="step")
     save_plot(Figure((1, 1)), plot, Provenance("gossipsim run /home/ada/sweep.json", "key", "1", "", {}))
-    for file in (plot.png, plot.png.with_suffix(".pdf")):
+    for file in map(plot.png.with_suffix, (".png", ".pdf", ".svg")):
         assert b"key key" in file.read_bytes()
         assert b"sweep.json" not in file.read_bytes()
 
@@ -68,4 +68,31 @@ def test_commands_refer_to_the_folder_of_the_reader(recorded, commands, files, t
     (tmp_path / "env.json").write_text(json.dumps({"command": recorded}))
     results = replace(make_results(make_run({"val_loss": 1.0})), directory=tmp_path)
     planned = plan_reproduction(results, Provenance.of(results))
-    assert (planned.commands, planned.files, planned.omits_arguments) == (commands, files, "secret" in recorded)
+    assert (planned.commands, [file.name for file in planned.files], planned.omits_arguments) == (
+        commands,
+        files,
+        "secret" in recorded,
+    )
+
+
+def plan_from(folder, command, document):
+    write_json(folder / "env.json", {"command": command})
+    write_json(folder / "config.json", document)
+    results = replace(make_results(make_run({"val_loss": 1.0})), directory=folder)
+    return plan_reproduction(results, Provenance.of(results))
+
+
+def test_configuration_has_the_name_of_the_command_and_no_folders(tmp_path):
+    planned = plan_from(tmp_path, "gossipsim run studies/mine.json", {"path": "/home/ada/data/d.csv"})
+    assert (planned.commands, planned.files) == (
+        ["gossipsim run mine.json"],
+        [NeededFile("mine.json", True, "config.json")],
+    )
+    assert {name: json.loads(text) for name, text in planned.configurations.items()} == {"mine.json": {"path": "d.csv"}}
+
+
+def test_script_is_located_and_its_objects_are_not_offered(tmp_path):
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code" / "study.py").write_text("print(1)")
+    planned = plan_from(tmp_path, "python study.py", {"model": {"class": "gossipsim.given.Net_0123456789ab"}})
+    assert (planned.files, planned.configurations) == ([NeededFile("study.py", False, "code/study.py")], {})

@@ -1,6 +1,6 @@
 """The plots of an experiment: one figure per metric, with one curve per cell (mean ± std over seeds).
 
-Figures are saved as PNG and PDF under ``plots/<task>/<model>/``. Partition plots go under ``plots/<task>/``, and
+Figures are saved as PNG, PDF and SVG under ``plots/<task>/<model>/``. Partition plots go under ``plots/<task>/``, and
 network plots under ``plots/``. The captions are in the report. Drawing takes most of a report's time, so a figure and
 its legend are reused for several metrics, and only the curves are replaced.
 """

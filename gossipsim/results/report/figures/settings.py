@@ -148,7 +148,7 @@ def _write_font_subset(source: Path, target: Path) -> None:
     write_bytes(target, content.getvalue())
 
 
-# Saves a figure as PNG and PDF, with the key and the version in its metadata.
+# Saves a figure as PNG, PDF and SVG, with the key and the version in its metadata.
 
 _DPI = 144
 
@@ -182,7 +182,7 @@ def is_wide(png: Path) -> bool:
 
 
 def save_plot(figure: Figure, plot: Plot, provenance: Provenance) -> None:
-    """Writes both files; the same results give the same bytes."""
+    """Writes the three files; the same results give the same bytes."""
     title = ": ".join(filter(None, (", ".join(filter(None, (plot.task, plot.model))), plot.title)))
     software = f"gossipsim {provenance.version}"
     origin = f"key {provenance.key}; {software}"
@@ -193,4 +193,7 @@ def save_plot(figure: Figure, plot: Plot, provenance: Provenance) -> None:
     plot.png.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(plot.png, dpi=_DPI, metadata=png, pil_kwargs={"compress_level": 4})
     figure.savefig(plot.png.with_suffix(".pdf"), dpi=2 * _DPI, metadata={**pdf, "CreationDate": None})
+    with mpl.rc_context({"svg.hashsalt": "gossipsim"}):  # or its ids are random
+        svg = {"Title": title, "Description": origin, "Creator": software, "Date": None}
+        figure.savefig(plot.png.with_suffix(".svg"), dpi=2 * _DPI, metadata=svg)
     note_progress()  # other ranks wait for the report

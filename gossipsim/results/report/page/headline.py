@@ -1,10 +1,10 @@
 """The summary of a task and model that opens report.html and ends a run. It speaks of the first figure."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gossipsim.results.caveats import explain_missing_metric, lacks_metric
-from gossipsim.results.cell_names import CellNames
+from gossipsim.results.cell_names import CellNames, name_section
 from gossipsim.results.cells import (
     Cell,
     Run,
@@ -34,8 +34,9 @@ from gossipsim.results.report.across_conditions import WINNER_CHANGES, describe_
 from gossipsim.results.report.coverage import list_absences
 from gossipsim.results.report.effects import Effect, measure_effects
 from gossipsim.results.report.facets import Setting
-from gossipsim.results.report.labels import join_labels, join_names
+from gossipsim.results.report.labels import join_names
 from gossipsim.results.report.opening import Opening, choose_opening
+from gossipsim.results.report.page.card_costs import describe_costs
 from gossipsim.results.report.provenance import format_count
 from gossipsim.results.report.standings import Standing, describe_reaching, list_standings
 from gossipsim.results.rivals import name_conditions
@@ -60,6 +61,7 @@ class Headline:
         finding: The one sentence on top; "" if nothing is compared.
         details: The values behind that sentence.
         conditions: The finding under each condition, by its name, in the order of the tables.
+        costs: What the cells of these findings have cost.
         caveats: What else may explain these findings.
         absences: The caveats on what the headline does not cover, unless the table has them, too.
         effects: The test of each setting, by its name. These stand further down.
@@ -76,6 +78,7 @@ class Headline:
     finding: str = ""
     details: Sequence[str] = ()
     conditions: Sequence[tuple[str, str]] = ()
+    costs: Sequence[str] = ()
     caveats: Sequence[str] = ()
     absences: Sequence[str] = ()
     effects: Sequence[tuple[str, str]] = ()
@@ -104,7 +107,10 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead:
     if len(cells) > 1 or opening.figure is not None:
         standings = list_standings(opening, contest)
         headline = _add_standings(headline, opening, standings, lead)
-        stated = [name for standing in _select_listed(standings) for name in standing.list_stated()]
+        listed = sorted(_select_listed(standings), key=lambda standing: standing.position)
+        details = [*headline.details, *_list_corrections(effects, standings, metric)]
+        headline = replace(headline, costs=describe_costs(listed), details=details)
+        stated = [name for standing in listed for name in standing.list_stated()]
     caveats = [*_list_omissions(cells, lead, opening), *contest.list_caveats([*lead.metrics, opening.over], stated)]
     absences = list_absences(cells, opening, standings)
     caveats = [*absences, *caveats]
@@ -123,10 +129,10 @@ def list_headlines(results: Study) -> list[str]:
         opening = choose_opening(cells, lead, results.figures)
         headline = build_headline(cells, {}, lead, opening)
         if headline.best is None:
-            absent.append(join_labels(labels))
+            absent.append(name_section(*labels))
             continue
         text = " ".join([headline.finding or _format_best(headline), *headline.details[:1]])
-        texts.append(f"{join_labels(labels)}: {text}" if len(sections) > 1 else text)
+        texts.append(f"{name_section(*labels)}: {text}" if len(sections) > 1 else text)
         if WINNER_CHANGES in headline.finding:  # only the lines have its sizes and doubts
             texts += [f"  {condition}: {line}" for condition, line in headline.conditions]
         texts += [f"  {caveat}" for caveat in headline.absences]
@@ -291,6 +297,20 @@ def _add_standings(headline: Headline, opening: Opening, standings: Sequence[Sta
     ):
         details.append("Its values do not rank different feasible sets.")
     return replace(headline, finding=finding, details=details, conditions=conditions)
+
+
+def _list_corrections(effects: Sequence[Effect], standings: Sequence[Standing], metric: str) -> Iterator[str]:
+    """The doubts of the tests of settings about a lead that is significant by itself."""
+    duels = [standing.duel for standing in standings if standing.ranking_metric == metric]
+    leads = {(id(duel.best), id(duel.rival)) for duel in duels if duel and duel.doubt is None}
+    for effect in effects:
+        pairs = {(id(margin.better), id(margin.worse)) for margin in effect.tests.margins}
+        if effect.significant is None and leads & pairs:
+            seeds = min(len(duel.best.complete) for duel in duels if duel)
+            yield (
+                f"The lead is significant by itself, but {seeds} seeds are too few to be sure among "
+                f"the {format_count(effect.tests.pairs, 'pair')} that differ in {effect.setting}."
+            )
 
 
 def _describe_test(effect: Effect, total: int) -> str:

@@ -3,20 +3,22 @@
 import base64
 import gzip
 import hashlib
+import io
 import json
 import pkgutil
 import re
 import string
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined, Template
 from markupsafe import Markup
+from PIL import Image
 
-from gossipsim.results.cell_names import CellNames
+from gossipsim.results.cell_names import CellNames, name_section
 from gossipsim.results.cells import (
     Run,
     clamp_rounding_error,
@@ -24,13 +26,14 @@ from gossipsim.results.cells import (
     format_verdicts,
     get_full_label,
     label_metric,
+    name_label,
 )
 from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.files import read_json
 from gossipsim.results.lead import Lead, choose_lead, name_figure_metric
 from gossipsim.results.metrics import COST_AXES, format_label
 from gossipsim.results.numbers import format_number
-from gossipsim.results.private_paths import hide_paths
+from gossipsim.results.private_paths import drop_folders, hide_paths
 from gossipsim.results.races import get_task_and_model
 from gossipsim.results.report import metrics as report_metrics
 from gossipsim.results.report.composition import Composition
@@ -76,6 +79,7 @@ _ESCAPES = "<!-- escapes -->"
 class Picture:
     """A figure on the page; ``data`` is None if it is only in the folder.
 
+    ``data`` is a preview, and ``drawing`` the compressed SVG file for exports.
     A ``wide`` figure takes two columns. ``call`` draws it in Python.
     """
 
@@ -85,6 +89,7 @@ class Picture:
     caption: str = ""
     wide: bool = False
     call: str = ""
+    drawing: Markup = field(default_factory=Markup)
 
 
 @dataclass(frozen=True)
@@ -109,6 +114,7 @@ class Section:
     advice: list[str]
     shares_random_graph: bool
     has_redrawn_graph: bool
+    failures: int
 
 
 @dataclass(frozen=True)
@@ -160,6 +166,7 @@ def render_page(results: Study, plots: Sequence[Plot], provenance: Provenance, m
         reproduction=plan_reproduction(stored, provenance),
         settings=list_run_settings(results),
         runs=results.runs[:MAX_RUNS],
+        max_runs=MAX_RUNS,
         run_names=CellNames(run.coordinates for run in results.runs),
         primary=choose_lead(results.cells, metric).metric,
         scripts=build_scripts(with_plotly=film is not None or any(part.explorer for part in parts)),
@@ -208,11 +215,13 @@ def _load_template() -> Template:
         "plural": format_count,
         "engines": list_engines,
         "label": label_metric,
+        "heading": name_label,
         "ink": svg.to_css_color,
         "spread": report_metrics.format_summary,
         "latex": format_latex_entry,
         "seeds": format_seeds,
         "verdicts": format_verdicts,
+        "without_folders": drop_folders,
     }
     return environment.get_template("report.html")
 
@@ -225,9 +234,10 @@ def _hide_paths_in_text(value: object) -> object:
 
 
 def _format_final_value(run: Run, metric: str) -> str:
+    """The last value of a run that is not complete is no final value."""
     value = run.value(metric)
-    if value is None:
-        return ""
+    if value is None or run.status != "complete":
+        return "–"
     return format_number(clamp_rounding_error(value, metric, [run]), metric)
 
 
@@ -235,12 +245,26 @@ def _embed_pictures(results: Study, plots: Sequence[Plot]) -> dict[Path, Picture
     """Every figure by its file; embedded while there is space: the user's own, final values, then curves."""
     bytes_left, pictures = MAX_EMBEDDED_BYTES, {}
     for plot in sorted(plots, key=lambda plot: (plot.section != "asked", plot.section != "final", plot.x in COST_AXES)):
-        bytes_left -= plot.png.stat().st_size
-        data = "data:image/png;base64," + base64.b64encode(plot.png.read_bytes()).decode() if bytes_left >= 0 else None
         path = plot.png.relative_to(results.directory).as_posix()
         caption = f"{_describe_plot(results, plot)} {plot.note}".rstrip()
-        pictures[plot.png] = Picture(plot.title, path, data, caption, is_wide(plot.png), _format_call(results, plot))
+        picture = Picture(plot.title, path, None, caption, is_wide(plot.png), _format_call(results, plot))
+        if bytes_left >= 0:
+            preview = _compress_preview(plot.png)
+            drawing = gzip.compress(plot.png.with_suffix(".svg").read_bytes(), mtime=0)
+            bytes_left -= len(preview) + len(drawing)
+            if bytes_left >= 0:
+                data = f"data:image/png;base64,{base64.b64encode(preview).decode()}"
+                picture = replace(picture, data=data, drawing=Markup(base64.b64encode(drawing).decode()))
+        pictures[plot.png] = picture
     return pictures
+
+
+def _compress_preview(png: Path) -> bytes:
+    """A figure has few colors. With a palette, its PNG file is a third of the size."""
+    content = io.BytesIO()
+    with Image.open(png) as image:
+        image.convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE).save(content, "png")
+    return content.getvalue()
 
 
 def _describe_plot(results: Study, plot: Plot) -> str:
@@ -291,7 +315,7 @@ def _build_sections(
         page_sections.append(
             Section(
                 anchor=f"section-{index}",
-                title=f"{task} · {model}",
+                title=name_section(task, model),
                 lead=lead,
                 setup=sections.describe_setup(cells),
                 headline=build_headline(cells, settings, lead, opening),
@@ -308,6 +332,7 @@ def _build_sections(
                 advice=advise_on_axis(cells, "round") + advise_on_targets(cells, results.targets),
                 shares_random_graph=any(map(sections.shares_random_graph, cells)),
                 has_redrawn_graph=any(map(sections.has_redrawn_graph, cells)),
+                failures=sum(run.status in ("diverged", "failed") for cell in cells for run in cell.runs),
             )
         )
     return page_sections

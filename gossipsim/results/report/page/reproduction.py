@@ -3,18 +3,21 @@
 import json
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import PurePath
-from typing import Any
+from pathlib import Path, PurePath
+from typing import Any, NamedTuple
 
 from gossipsim.results.cell_names import CellNames
 from gossipsim.results.existing import align_specs
 from gossipsim.results.files import read_json
 from gossipsim.results.private_arguments import OMISSION, find_program, is_own_program, split_commands
+from gossipsim.results.private_paths import drop_folders
 from gossipsim.results.report.labels import join_labels
 from gossipsim.results.report.provenance import Provenance
 from gossipsim.results.study import Study
+from gossipsim.spec.introspection.own_code import iter_class_paths
+from gossipsim.spec.stored_paths import GIVEN, OWN_LOOP
 from gossipsim.utils.containers import flatten_nested, group_by
 
 MAX_CONFIG_CHARS = 200_000
@@ -28,19 +31,32 @@ _OPTIONS_OF_ORIGIN = ("--workflow", "--exp-id", "--track")
 _FOLDER = re.compile(r"""(?<![^='"\[,\s])(?:~?/|[A-Za-z]:[\\/])(?:[^'"=,\[\]]*[\\/])?""")
 
 
+class NeededFile(NamedTuple):
+    """A file that the commands read.
+
+    Attributes:
+        is_offered: Whether the page has it.
+        stored_as: Otherwise, its path in the experiment's folder; "" if only the author has it.
+    """
+
+    name: str
+    is_offered: bool = False
+    stored_as: str = ""
+
+
 @dataclass(frozen=True)
 class Reproduction:
     """The section "Reproduce".
 
     Attributes:
         commands: Lines for a shell.
-        files: The names of the files that they read.
+        files: The files that they read.
         omits_arguments: Whether a script has had arguments.
-        configurations: The texts of the stored configurations by their file names, the latest last.
+        configurations: The texts of the stored configurations that can run, by the names that the commands use.
     """
 
     commands: list[str]
-    files: list[str]
+    files: list[NeededFile]
     omits_arguments: bool
     configurations: dict[str, str]
 
@@ -59,13 +75,35 @@ def plan_reproduction(results: Study, provenance: Provenance) -> Reproduction:
     commands = [shlex.join(word for word in words if word != OMISSION) for words in launches]
     if comment:
         commands.append(f"# {comment}")
-    files = [word for words in launches for word in words if word.endswith((".json", ".py")) and "=" not in word]
-    files += [PurePath(path).name for spec in align_specs(results.cells) for path in spec.get("files", ())]
-    code = results.directory / "code"
-    files += [path.relative_to(code).as_posix() for path in sorted(code.rglob("*.py"))]
-    configurations = {name: _format_configuration(document) for name, document in documents.items()}
-    omits_arguments = any(OMISSION in words for words in launches)
-    return Reproduction(commands, list(dict.fromkeys(files)), omits_arguments, configurations)
+    names = [word for words in launches for word in words if _is_file(word)]
+    stored_as = _match_configurations(names, launches, documents)
+    configurations = {}
+    for name, stored in stored_as.items():
+        if text := _format_configuration(documents[stored]):
+            configurations[name] = text
+    names += [PurePath(path).name for spec in align_specs(results.cells) for path in spec.get("files", ())]
+    stored_as |= _list_stored_code(results.directory)
+    files = []
+    for name in dict.fromkeys([*names, *(name for name in stored_as if name.endswith(".py"))]):
+        files.append(NeededFile(name, name in configurations, stored_as.get(name, "")))
+    return Reproduction(commands, files, any(OMISSION in words for words in launches), configurations)
+
+
+def _match_configurations(
+    names: Sequence[str], launches: Sequence[Sequence[str]], documents: Collection[str]
+) -> dict[str, str]:
+    """The stored configurations, by the names under which a reader saves them."""
+    files = [name for name in names if name.endswith(".json")]
+    if len(launches) == 1 and _is_own(launches[0]) and files and "config.json" in documents:
+        return {files[0]: "config.json"}
+    return {name: name for name in documents}
+
+
+def _list_stored_code(experiment: Path) -> dict[str, str]:
+    """The copies of the user's script and modules, by their names."""
+    code = experiment / "code"
+    paths = sorted(code.rglob("*.py"))
+    return {path.relative_to(code).as_posix(): path.relative_to(experiment).as_posix() for path in paths}
 
 
 def _merge_launches(last: tuple[str, ...], documents: Mapping[str, Any]) -> list[tuple[str, ...]]:
@@ -89,7 +127,12 @@ def _relocate(quoted: Sequence[str]) -> Iterator[str]:
     """The words of a command, without the folders and the options that only its author has."""
     for word in _drop_options(shlex.split(" ".join(quoted)), _OPTIONS_OF_ORIGIN):
         if word not in _FLAGS_OF_ORIGIN:
-            yield re.sub(r"<[0-9a-f]{8}>/", "", _FOLDER.sub("", word))  # an archive has digests of the folders
+            local = drop_folders(_FOLDER.sub("", word))  # an archive has digests of the folders
+            yield PurePath(local).name if _is_file(local) else local  # a browser saves no folders
+
+
+def _is_file(word: str) -> bool:
+    return word.endswith((".json", ".py")) and "=" not in word
 
 
 def _drop_options(command: Sequence[str], names: Sequence[str]) -> Iterator[str]:
@@ -101,9 +144,12 @@ def _drop_options(command: Sequence[str], names: Sequence[str]) -> Iterator[str]
             yield word
 
 
-def _format_configuration(document: object) -> str:
-    text = json.dumps(document, indent=2, ensure_ascii=False)
-    return text if len(text) <= MAX_CONFIG_CHARS else f"{text[:MAX_CONFIG_CHARS]}\n... (the rest is in the folder)"
+def _format_configuration(document: Any) -> str:
+    """A configuration for the reader's folder; "" if it is too long, or needs objects of the user's script."""
+    if any(path.startswith((GIVEN, OWN_LOOP, "__main__.")) for path in iter_class_paths(document)):
+        return ""
+    text = json.dumps(drop_folders(document), indent=2, ensure_ascii=False)
+    return text if len(text) <= MAX_CONFIG_CHARS else ""
 
 
 def list_run_settings(results: Study) -> dict[str, str]:

@@ -6,8 +6,10 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from gossipsim.results.cells import Cell, Run, build_grid, get_full_label
-from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY
+from gossipsim.results.cell_names import CellNames
+from gossipsim.results.cells import Cell, Run, build_grid, get_full_label, name_label
+from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, VARIABLE
+from gossipsim.results.failures import explain_failure
 from gossipsim.results.numbers import format_budget
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.report.figures.partition import Placement
@@ -22,7 +24,7 @@ from gossipsim.spec.stored_paths import GIVEN
 from gossipsim.utils.containers import get_nested, group_by
 
 MAX_DRAWINGS = 16
-MAX_FAILURES = 100
+MAX_TRACEBACKS = 100
 MAX_VALUES = 6  # of one kind, in the summary
 MAX_TRACEBACK_CHARS = 5000
 MAX_MAP_CLASSES = 20  # classes, in a heat map of the page's own
@@ -66,12 +68,11 @@ class NetworkSection:
 
 @dataclass(frozen=True)
 class Failure:
-    """A run with an error."""
+    """A run that has diverged or has an error."""
 
     status: str
     run: str
-    message: str
-    location: str
+    reason: str
     traceback: str
 
 
@@ -79,7 +80,8 @@ def build_tiles(results: Study) -> list[Tile]:
     """The setup, for the top of the page: what was combined, what was swept, and what all runs share."""
     runs = results.runs
     grid = build_grid(results.cells)
-    setup = {f"{name}s": [run.method_labels[name] for run in runs] for name in COMPONENTS}
+    setup = {f"{name_label(name, results.cells)}s": [run.method_labels[name] for run in runs] for name in COMPONENTS}
+    setup["models"] = [name for name in setup["models"] if name != VARIABLE]
     for path in grid.paths:
         setup[grid.shorten(path)] = [grid.label(cell, path) for cell in grid.cells if path in cell.swept]
     for title, path in _SPEC_PATHS.items():
@@ -231,18 +233,16 @@ def compute_shades(placement: Placement) -> list[list[float]] | None:
 
 
 def list_failures(runs: Sequence[Run]) -> list[Failure]:
-    all_failures = [
-        Failure(
-            status=run.status,
-            run=join_labels([*run.labels.values(), f"seed {run.seed}"]),
-            message=str(run.error.get("message", "")),
-            location=", ".join(f"{key} {run.error[key]}" for key in ("node", "rank") if run.error.get(key) is not None),
-            traceback=str(run.error.get("traceback") or "")[-MAX_TRACEBACK_CHARS:],
-        )
-        for run in runs
-        if run.error
-    ]
-    return all_failures[:MAX_FAILURES]
+    """The runs that have diverged or have an error."""
+    names = CellNames(run.coordinates for run in runs).full
+    failures: list[Failure] = []
+    for run, name in zip(runs, names, strict=True):
+        if reason := explain_failure(run):
+            traceback = str((run.error or {}).get("traceback") or "")[-MAX_TRACEBACK_CHARS:]
+            if len(failures) >= MAX_TRACEBACKS:
+                traceback = ""
+            failures.append(Failure(run.status, join_labels([name, f"seed {run.seed}"]), reason, traceback))
+    return failures
 
 
 def shares_random_graph(cell: Cell) -> bool:

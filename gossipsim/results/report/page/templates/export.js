@@ -19,7 +19,10 @@ const ROWS_PER_PAGE = 40;
 // Each format gets the visible cells by row, and the lines of the caption.
 const tableFormats = {
   tex: ([head, ...body], notes) => {
-    const entry = (cell) => (!isBlank(cell) && cell.dataset.tex) || `{${escapeAs("tex", textOf(cell))}}`;
+    const entry = (cell) => {
+      if (!isBlank(cell) && cell.dataset.tex) return cell.dataset.tex;
+      return `${cell.classList.contains("best") ? "\\textbf" : ""}{${escapeAs("tex", textOf(cell))}}`;
+    };
     const line = (row) => `${row.map(entry).join(" & ")} \\\\`;
     const isLong = body.length > ROWS_PER_PAGE, name = isLong ? "longtable" : "tabular";
     const comments = [...notes, `Needs \\usepackage{booktabs${isLong ? ", longtable" : ""}}.`].map((text) => `% ${text}`);
@@ -62,8 +65,22 @@ for (const button of document.querySelectorAll(".snippet button")) {
   button.addEventListener("click", () => (button.value ? saveText(button.value, text()) : copyText(button, text())));
 }
 
+// The page shows a small preview of each figure. Both exports come from its SVG file.
+const PRINT_DPI = 600, CSS_DPI = 96;
+async function rasterize(address) {
+  const image = Object.assign(new Image(), { src: address });
+  await image.decode();
+  const [width, height] = [image.width, image.height].map((pixels) => Math.round((pixels * PRINT_DPI) / CSS_DPI));
+  const canvas = Object.assign(document.createElement("canvas"), { width, height });
+  canvas.getContext("2d").drawImage(image, 0, 0, width, height);
+  return URL.createObjectURL(await new Promise((resolve) => canvas.toBlob(resolve)));
+}
 for (const button of document.querySelectorAll("figure .export")) {
-  button.addEventListener("click", () => save(button.value, button.closest("figure").querySelector("img").src));
+  button.addEventListener("click", async () => {
+    const text = await unzip(button.closest("figure").querySelector("img").dataset.drawing);
+    const drawing = URL.createObjectURL(new Blob([text], { type: "image/svg+xml" }));
+    save(button.value, button.value.endsWith(".svg") ? drawing : await rasterize(drawing));
+  });
 }
 
 // A chart is saved in light colors on white. The legend on the page is HTML, so the file gets one of plotly's.

@@ -10,11 +10,13 @@ const variable = (name) => getComputedStyle(root).getPropertyValue(name).trim();
 // plotly.js lies compressed in the page and is unpacked once, when the first chart comes into view.
 let library;
 const plotly = () => (library ??= unpack());
+function unzip(base64) {
+  const packed = Uint8Array.from(atob(base64), (c) => c.charCodeAt(0));
+  return new Response(new Blob([packed]).stream().pipeThrough(new DecompressionStream("gzip"))).text();
+}
 async function unpack() {
-  const packed = Uint8Array.from(atob(document.getElementById("plotly").textContent), (c) => c.charCodeAt(0));
-  const stream = new Blob([packed]).stream().pipeThrough(new DecompressionStream("gzip"));
   const script = document.createElement("script");
-  script.textContent = await new Response(stream).text();
+  script.textContent = await unzip(document.getElementById("plotly").textContent);
   document.head.append(script);
   return globalThis.Plotly;
 }
@@ -94,6 +96,18 @@ themeButton.addEventListener("click", () => {
 darkness.addEventListener("change", applyTheme);
 applyTheme();
 
+// Labels sort by their words, and by the values of their numbers: lr=0.05 before lr=0.3, and 300 kB before 3 MB.
+const NUMBER = /((?:(?<![\w.])-)?\d+(?:,\d{3}(?!\d))*(?:\.\d+)?(?:e[+-]?\d+)?(?: [kMGT]?B\b)?)/;
+const readNumber = (text) => parseFloat(text.replaceAll(",", "")) * 1000 ** ("kMGT".indexOf(text.at(-2)) + 1);
+function compareLabels(first, second) {
+  const [a, b] = [first.split(NUMBER), second.split(NUMBER)]; // words at even places, numbers at odd ones
+  for (let k = 0; k < Math.min(a.length, b.length); k++) {
+    const order = k % 2 ? readNumber(a[k]) - readNumber(b[k]) : a[k].localeCompare(b[k]);
+    if (order) return order;
+  }
+  return a.length - b.length;
+}
+
 // A click on a column's head sorts by it; numbers by value, what has none last.
 for (const table of document.querySelectorAll("table.sortable")) {
   const heads = [...table.tHead.rows[0].cells];
@@ -111,7 +125,7 @@ for (const table of document.querySelectorAll("table.sortable")) {
       };
       const compare = (a, b) => {
         const [x, y] = [value(a), value(b)];
-        if (typeof x === "string") return (down ? -1 : 1) * x.localeCompare(y, undefined, { numeric: true });
+        if (typeof x === "string") return (down ? -1 : 1) * compareLabels(x, y);
         if (isNaN(x) || isNaN(y)) return isNaN(x) - isNaN(y);
         return (down ? -1 : 1) * (x - y);
       };
@@ -126,17 +140,45 @@ for (const table of document.querySelectorAll("table.sortable")) {
   });
 }
 
+// Paper cannot scroll. A wide table is printed in parts, each with the labels and as many further columns as fit.
+function splitForPaper(table) {
+  const parts = Object.assign(document.createElement("div"), { className: "paper" });
+  table.closest(".scroll").after(parts);
+  const copy = (isKept) => {
+    const part = parts.appendChild(table.cloneNode(true));
+    for (const row of part.rows) [...row.cells].filter((_, column) => !isKept(column)).forEach((cell) => cell.remove());
+    return part;
+  };
+  const whole = copy(() => true);
+  whole.classList.add("narrowest");
+  const heads = [...whole.tHead.rows[0].cells];
+  const widths = heads.map((head) => head.getBoundingClientRect().width);
+  whole.remove();
+  const firstNumber = heads.findIndex((head) => head.classList.contains("number"));
+  const labels = firstNumber < 0 ? heads.length : firstNumber;
+  const labelWidth = Math.min(PAPER / 2, widths.slice(0, labels).reduce((sum, width) => sum + width, 0)); // they can wrap
+  let start = labels;
+  do {
+    let end = start + 1, used = labelWidth + widths[start];
+    while (end < heads.length && used + widths[end] <= PAPER) used += widths[end++];
+    copy((column) => column < labels || (start <= column && column < end));
+    start = end;
+  } while (start < heads.length);
+}
+
 // Paper is white, and has nothing that unfolds.
 let onScreen;
 const unfold = () => {
-  onScreen = { theme: root.dataset.theme, folded: [...document.querySelectorAll("details:not([open], .long)")] };
+  onScreen = { theme: root.dataset.theme, folded: [...document.querySelectorAll("details:not([open])")] };
   root.dataset.theme = "light";
   printing = true;
   redraws.forEach((redraw) => redraw());
   onScreen.folded.forEach((details) => { details.open = true; });
+  document.querySelectorAll(".sheet table").forEach(splitForPaper);
 };
 const foldAgain = () => {
   printing = false;
+  document.querySelectorAll(".paper").forEach((parts) => parts.remove());
   if (onScreen.theme) root.dataset.theme = onScreen.theme;
   else delete root.dataset.theme;
   onScreen.folded.forEach((details) => { details.open = false; });

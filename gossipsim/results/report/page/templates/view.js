@@ -20,10 +20,8 @@ const toKeywords = (values) => Object.entries(values).filter(([, value]) => valu
 
 // `where`, `options` and `scales` are the keywords of Results.where, Results.plot and Axes.set.
 function formatCall(metric, where, options, scales) {
-  const path = decodeURIComponent(location.pathname).replace(/^\/(?=\w:)/, ""); // Windows has a drive first
-  const folder = location.protocol === "file:" ? path.slice(0, path.lastIndexOf("/")) : ".";
   const filter = toKeywords(where).length ? `.where(${toKeywords(where).join(", ")})` : "";
-  const lines = ["import gossipsim as gs", `results = gs.load(${toPython(folder)})${filter}`];
+  const lines = ["import gossipsim as gs", `results = gs.load(".")${filter}  # in the experiment's folder`];
   lines.push(`ax = results.plot(${[toPython(metric), ...toKeywords(options)].join(", ")})`);
   if (toKeywords(scales).length) lines.push(`ax.set(${toKeywords(scales).join(", ")})`, "ax.autoscale()");
   return lines.join("\n");
