@@ -85,14 +85,13 @@ class CellNames:
         grid = self._grid
         labels: list[str] = [name for name in ("task", "model") if name in self._varying]
         if "model" in labels and grid.count(["task", "optimizer", "model"]) == grid.count(["task", "optimizer"]):
-            labels.remove("model")
+            labels.remove("model")  # it belongs to the method
         if "cell" in self._varying and not grid.is_distinct and grid.count(COMPONENTS) < grid.count(LABELS):
-            labels.append("cell")
+            labels.append("cell")  # only this label tells cells with equal settings apart
+        paths = [] if "cell" in labels else grid.independent
         names = []
         for row in self._rows:
-            swept = (
-                grid.format_settings(row, grid.independent, self._list_named_parts(row)) if "cell" not in labels else ""
-            )
+            swept = grid.format_settings(row, paths, self._list_named_parts(row))
             names.append(", ".join(filter(None, [*(row[name] for name in labels), swept])))
         return names
 

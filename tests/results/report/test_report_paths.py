@@ -83,7 +83,9 @@ def plan_from(folder, command, document):
 
 
 def test_configuration_has_the_name_of_the_command_and_no_folders(tmp_path):
-    planned = plan_from(tmp_path, "gossipsim run studies/mine.json", {"path": "/home/ada/data/d.csv"})
+    planned = plan_from(
+        tmp_path, "gossipsim run studies/mine.json", {"path": "/home/ada/d.csv", "search_dirs": ["studies"]}
+    )
     assert (planned.commands, planned.files) == (
         ["gossipsim run mine.json"],
         [NeededFile("mine.json", True, "config.json")],

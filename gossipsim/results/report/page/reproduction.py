@@ -81,7 +81,7 @@ def plan_reproduction(results: Study, provenance: Provenance) -> Reproduction:
     for name, stored in stored_as.items():
         if text := _format_configuration(documents[stored]):
             configurations[name] = text
-    names += [PurePath(path).name for spec in align_specs(results.cells) for path in spec.get("files", ())]
+    names += [drop_folders(path) for spec in align_specs(results.cells) for path in spec.get("files", ())]
     stored_as |= _list_stored_code(results.directory)
     files = []
     for name in dict.fromkeys([*names, *(name for name in stored_as if name.endswith(".py"))]):
@@ -144,11 +144,12 @@ def _drop_options(command: Sequence[str], names: Sequence[str]) -> Iterator[str]
             yield word
 
 
-def _format_configuration(document: Any) -> str:
+def _format_configuration(document: Mapping[str, Any]) -> str:
     """A configuration for the reader's folder; "" if it is too long, or needs objects of the user's script."""
     if any(path.startswith((GIVEN, OWN_LOOP, "__main__.")) for path in iter_class_paths(document)):
         return ""
-    text = json.dumps(drop_folders(document), indent=2, ensure_ascii=False)
+    portable = {name: value for name, value in document.items() if name != "search_dirs"}  # the author's folders
+    text = json.dumps(drop_folders(portable), indent=2, ensure_ascii=False)
     return text if len(text) <= MAX_CONFIG_CHARS else ""
 
 
