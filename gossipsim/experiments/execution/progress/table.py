@@ -242,12 +242,13 @@ def format_main_metric(
     lead = choose_metric([run])
     if lead.metric is None:
         return ""
-    value = clamp_rounding_error(run.value(lead.metric) or 0.0, lead.metric, [run])
+    of_nodes = f"local_{lead.metric}_mean"
+    has_nodes_value = of_nodes in record and not lead.note  # it is close to the averaged model's
+    value = clamp_rounding_error(run.value(of_nodes if has_nodes_value else lead.metric) or 0.0, lead.metric, [run])
     text = f"{lead.averaged or lead.metric} {value:.4g}"
     count, honest = read_local_nodes(run.spec)
     if get_node_prefix(lead.metric) == "local" and 0 < count < honest:
         return f"{text} ({count} of {honest} nodes)"
-    has_nodes_value = f"local_{lead.metric}_mean" in record and not lead.note  # it equals the averaged model's
     if lead.averaged or has_nodes_value:
         return f"{text} (nodes)"  # short, since the title of a run shares the line
     if lead.note:
