@@ -35,6 +35,7 @@ from gossipsim.experiments.arguments import (
 from gossipsim.experiments.execution.python_calls import ARGUMENTS
 from gossipsim.experiments.execution.terminal import is_main_process, print_error
 from gossipsim.results import Results
+from gossipsim.results.coordinates import VARIABLE
 from gossipsim.spec.build import BuildError, Spec, build, is_spec
 from gossipsim.spec.built import PathWithDefaults
 from gossipsim.spec.config import ConfigError
@@ -218,7 +219,7 @@ def _write_config(arguments: Mapping[str, Any], problem: FunctionProblem, call: 
 
     functions = arguments["functions"]
     problem.add_functions()
-    model = {"class": "gossipsim.models.Variable", "params": {"x0": constant_to_spec(problem.x0)}, "name": "x"}
+    model = {"class": "gossipsim.models.Variable", "params": {"x0": constant_to_spec(problem.x0)}, "name": VARIABLE}
     if len(problem.starts) > 1:
         model |= {"class": "gossipsim.models.NodeVariable", "params": {"starts": constant_to_spec(problem.starts)}}
     methods = _Methods(problem, model, arguments["lr"], arguments["step_size"])

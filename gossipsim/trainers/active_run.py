@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import astuple
 from functools import partial
 
@@ -180,7 +181,7 @@ class ActiveRun:
         """Trains from the start, or from the newest checkpoint, to the end. Returns the run's status."""
         world = self.nodes.world
         self._start_strategy()
-        with suppress(Diverged):
+        with self._note_step_of_errors(), suppress(Diverged):
             if not checkpoints.resume(self):
                 self.loop.start()
             if world.size >= MANY_RANKS:
@@ -192,6 +193,15 @@ class ActiveRun:
                 return "complete"
         self.divergence.report_error()
         return "diverged"
+
+    @contextmanager
+    def _note_step_of_errors(self) -> Iterator[None]:
+        """Adds the number of completed steps to an exception, for run.json."""
+        try:
+            yield
+        except Exception as error:
+            vars(error)["completed_steps"] = self.nodes.step
+            raise
 
     def _start_strategy(self) -> None:
         with self.nodes.world.transport.meter.charge("algorithm"):
@@ -229,6 +239,7 @@ class ActiveRun:
             "frames": astuple(self._writer.schedule.snapshots),
             "recorded": self.loop.finished_step,
             "diverged": self.divergence.origin,
+            "divergence_cause": self.divergence.cause,
             "start_loss": self.divergence.start_loss,
             "outside_state": self.state_watch.state_dict(),
             **self.callbacks.state_dict(),
@@ -249,6 +260,7 @@ class ActiveRun:
         self._writer.schedule.snapshots = Snapshots(*shared["frames"])
         self.loop.finished_step = shared["recorded"]
         self.divergence.origin = shared["diverged"]
+        self.divergence.cause = shared.get("divergence_cause")
         self.divergence.set_start_loss(shared["start_loss"])
         self.state_watch.load_state_dict(shared.get("outside_state", {}))
         self.callbacks.load_state_dict(shared)

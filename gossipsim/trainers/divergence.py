@@ -12,6 +12,7 @@ from contextvars import ContextVar
 
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.step_copies import Scene
+from gossipsim.results.failures import describe_divergence
 from gossipsim.trainers.consensus import ConsensusState, NonFiniteNode
 from gossipsim.trainers.metrics import EvaluationModel
 from gossipsim.utils.trials import is_trial
@@ -40,6 +41,7 @@ class DivergenceCheck:
         stops_run: Whether divergence ends the run.
         is_diverged: Whether the last evaluation showed divergence.
         origin: The "node" that diverged first (None if it was no single node) and the "step"; None while all is finite.
+        cause: The first value of that node that was not finite: "loss", "gradient" or "weights"; otherwise None.
         start_loss: Training loss of the initial averaged model.
     """
 
@@ -49,6 +51,7 @@ class DivergenceCheck:
         self.stops_run = stops_run
         self.is_diverged = False
         self.origin: dict[str, int | None] | None = None
+        self.cause: str | None = None
         self.start_loss = math.inf
         self._message = ""
         self._debugged_node: int | None = None
@@ -81,10 +84,11 @@ class DivergenceCheck:
         if self.origin is None:
             self.report_origin(*find_divergence_origin(state, self._nodes.step))
 
-    def report_origin(self, origin: dict[str, int | None], message: str) -> None:
+    def report_origin(self, origin: dict[str, int | None], message: str, cause: str | None = None) -> None:
         """Like :meth:`report`, for a result of :func:`describe_origin`."""
         if self.origin is None:
             self.origin = origin
+            self.cause = cause
             self._message = message
             self._debugged_node = origin["node"]
             if self._nodes.world.rank == 0:
@@ -138,16 +142,19 @@ def has_diverged(train_loss: float, state: ConsensusState, start_loss: float) ->
     return distance > MAX_DISTANCE_RATIO and distance > MAX_DISTANCE_RATIO * float(state.mean.double().norm())
 
 
-def find_divergence_origin(state: ConsensusState, step: int) -> tuple[dict[str, int | None], str]:
-    """The first non-finite "node" (None if it was no single node) and its "step", and a message. Collective."""
+def find_divergence_origin(state: ConsensusState, step: int) -> tuple[dict[str, int | None], str, str | None]:
+    """The `origin`, a message and the `cause`; see :class:`DivergenceCheck`. Collective."""
     return describe_origin(state.find_first_non_finite(), step, state.consensus)
 
 
-def describe_origin(first: NonFiniteNode | None, step: int, consensus: float) -> tuple[dict[str, int | None], str]:
+def describe_origin(
+    first: NonFiniteNode | None, step: int, consensus: float
+) -> tuple[dict[str, int | None], str, str | None]:
     """:func:`find_divergence_origin` from values that have been measured."""
     if first is not None:
-        message = f"node {first.node} is not finite from step {first.step} on, first in its {first.cause.name.lower()}"
-        return {"node": first.node, "step": first.step}, f"{message}; {_POINTER}"
+        cause = first.cause.name.lower()
+        message = describe_divergence(first.node, first.step, cause)
+        return {"node": first.node, "step": first.step}, f"{message}; {_POINTER}", cause
     distance = math.sqrt(consensus)
     distance_note = f"; nodes are {distance:.1g} from their mean" if distance > 1 else ""
-    return {"node": None, "step": step}, f"losses have exploded by step {step}{distance_note}"
+    return {"node": None, "step": step}, describe_divergence(None, step) + distance_note, None

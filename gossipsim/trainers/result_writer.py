@@ -226,6 +226,8 @@ class ResultWriter:
             summary["verdict"] = self._judge(end_norm)
         if run.divergence.origin is not None:
             summary["diverged"] = run.divergence.origin
+        if run.divergence.cause is not None:
+            summary["divergence_cause"] = run.divergence.cause
         if (watcher := run.callbacks.watcher) is not None:
             summary["watch"] = {"metric": watcher.metric, **watcher.best}
         return summary

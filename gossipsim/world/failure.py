@@ -52,6 +52,7 @@ class Failure:
         peer: The lost rank, if known.
         symptom: What is known about its loss.
         is_stop: Whether the rank has only left because a signal asked for it.
+        step: The number of steps that the rank had completed, if it was training.
     """
 
     message: str
@@ -63,6 +64,7 @@ class Failure:
     excerpt: str | None = None
     symptom: str | None = None
     is_stop: bool = False
+    step: int | None = None
 
     @classmethod
     def of(cls, error: BaseException, rank: int | None = None) -> Failure:
@@ -77,6 +79,7 @@ class Failure:
             message=str(error) if is_disk_error else add_device_remedy(line),
             rank=rank,
             node=getattr(error, "node", None),
+            step=getattr(error, "completed_steps", None),
             traceback=None if is_disk_error else "".join(traceback.format_exception(error)),
             secondary=isinstance(error, PeerLost),
             peer=getattr(error, "peer", None),

@@ -155,7 +155,7 @@ class RunEntry:
             record = record.update(**date_result(self.directory))
         elif failure is not None:
             record = record.update(
-                error={name: getattr(failure, name) for name in ("message", "node", "rank", "traceback")}
+                error={name: getattr(failure, name) for name in ("message", "node", "rank", "step", "traceback")}
             )
             if failure.secondary:
                 record = record.update(peer_lost=True)

@@ -6,6 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+import gossipsim as gs
+from gossipsim.experiments.execution.progress import format_main_metric
+from gossipsim.results.failures import explain_failure
 from gossipsim.results.report import Provenance
 from gossipsim.results.report.page.render import render_page
 from gossipsim.results.rivals import list_conditions
@@ -149,3 +152,29 @@ def test_page_explains_a_lost_run_and_has_no_final_value_for_it(fields, reason):
     text = read_text(make_results(good, replace(lost, **fields)))
     assert f"seed 1: {reason}" in text
     assert "0.4321" not in text
+
+
+@pytest.mark.slow
+def test_stored_runs_have_the_step_and_the_cause(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def poison(run):
+        if run.step == 3:
+            raise KeyError("weight")
+
+    functions = [lambda x: (x**2).sum(), lambda x: (x.abs().sqrt() * 0).sum()]
+    options = {"steps": 5, "lr": 0.1, "engine": "loop", "jobs": 1}
+    with pytest.warns():
+        (diverged,) = gs.minimize(functions, [0.0, 0.0], **options).runs
+    assert explain_failure(diverged) == "node 1 is not finite from step 1 on, first in its gradient"
+    with pytest.warns(match="runs failed"):
+        gs.minimize(functions[:1] * 2, [1.0, 1.0], callbacks=[poison], name="raises", **options)
+    (failed,) = gs.load("workflow/raises").runs
+    assert explain_failure(failed).endswith("after step 3)")
+
+
+def test_progress_line_has_the_value_that_it_names():
+    assert (
+        format_main_metric({"test_accuracy": 0.9667, "local_test_accuracy_mean": 0.9658})
+        == "test_accuracy 0.9658 (nodes)"
+    )
