@@ -495,11 +495,12 @@ def other_code() -> str:
 
 
 def readme() -> str:
-    """README.md, with the line of counts."""
-    label = "- **[Baselines](docs/other_code.md)**: "
+    """README.md, with the number of algorithms that match other code."""
+    label = "- **The baselines agree with other implementations.** "
     above, rest = (ROOT / "README.md").read_text().split(label)
     _, below = rest.split("\n", 1)
-    return f"{above}{label}{count_answers(read_answers())}, some with minibatches.\n{below}"
+    algorithms = len(find_checked_parts(read_answers(), "strategy"))
+    return f"{above}{label}We checked {algorithms} of these algorithms against the code of other projects.\n{below}"
 
 
 # Parts
