@@ -61,14 +61,17 @@ def _describe_converted_types(facts: Facts) -> str | None:
 def _describe_projected_start(facts: Facts) -> str | None:
     if not facts.optimizer.has_projected_start:
         return None
-    return "the initial model is projected onto the feasible set; start_moved in the summary is the distance"
+    return "the initial model is projected onto the feasible set; start_moved in summary.json says how far it has moved"
 
 
 def _describe_secret_noise(objects: RunObjects) -> str | None:
     privacy = objects.trainer.privacy if isinstance(objects.trainer, SupervisedTrainer) else None
     if privacy is None or privacy.seeded:
         return None
-    return 'the noise and the batches of privacy are secret, and differ in every run; its entry "seeded" repeats them'
+    return (
+        "the noise and the batches of privacy are secret, and differ in every run; "
+        'for repeatable results, set "seeded" in privacy'
+    )
 
 
 def _describe_unused_samples(objects: RunObjects) -> str | None:
@@ -104,8 +107,8 @@ def _describe_server_site(objects: RunObjects) -> str | None:
     name = names[site] if site < len(names) else table.name_site(site)
     server = "the server" if claims_server(objects.algorithm) else "a server, if the strategy has one,"
     if links.given_site is not None:
-        return f"{server} stands at {name}"
-    return f"{server} stands at {name}, the most central site; `server` of the links chooses another"
+        return f"{server} is located at {name}"
+    return f"{server} is located at {name}, the most central site; to choose another, set `server` in the links"
 
 
 def warn_about_budget(objects: RunObjects) -> Iterator[Issue]:
@@ -127,7 +130,7 @@ def _describe_idle_budget(objects: RunObjects) -> str | None:
     budget = get_budget(objects.trainer)
     is_baseline = objects.algorithm.nodes == 1 or objects.algorithm.is_isolated
     if is_baseline and budget is not None and budget.rehearsed is not None and not budget.rehearsed.spends_budget:
-        return "the given steps or epochs end a run without messages before it has spent its budget"
+        return "a run without communication ends after the given steps or epochs, before it has spent its budget"
     return None
 
 
@@ -153,7 +156,7 @@ def _describe_charged_mean(objects: RunObjects) -> str | None:
         charged = "sends each node's row to all other nodes"
     note = f"in simulated time, {type(algorithm.strategy).__name__} {charged}"
     if "collective" in get_signature(type(algorithm.strategy)).parameters:
-        return f'{note}; collective="direct" gives the cost under torchrun'
+        return f'{note}; to simulate the all-reduce that it uses under torchrun, set collective="direct"'
     return note
 
 

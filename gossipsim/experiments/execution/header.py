@@ -63,11 +63,11 @@ class Header:
 
 def _describe_stage(study: Study) -> str:
     if study.is_last_stage:
-        return "final runs of the winners"
+        return "final runs, with the best values from tuning"
     if study.first_stage is None:
-        return "tuning the candidates"
-    others = "; final runs of the other winners" if study.settled else ""
-    return f"tuning further values, since a winner is at the edge of its grid{others}"
+        return "tuning, which tries each candidate value"
+    others = "; final runs of the other methods" if study.settled else ""
+    return f"tuning further values, because the best one so far is the largest or smallest that was tried{others}"
 
 
 def print_shared_labels(console: Console, entries: Sequence[RunEntry]) -> None:
@@ -86,7 +86,7 @@ def _describe_shared_labels(entries: Sequence[RunEntry]) -> str:
 def describe_training(
     plan: Plan, count_ranks: Callable[[RunSpec], int], describe_route: Callable[[RunSpec], str] | None = None
 ) -> str:
-    """The network of a checked plan, such as "8 nodes on 2 processes (gloo, cpu), ring, LocalThenGossip".
+    """The network of a checked plan, such as "8 nodes on 2 processes (gloo, cpu), topology=ring, 2 strategies".
 
     Args:
         describe_route: None if other machines will execute the runs.
@@ -100,9 +100,9 @@ def describe_training(
     parts = [f"{nodes} on {processes}"]
     topologies = [run.network["topology"] for key, run in runs.items() if key in plan.graph_users]
     if topologies:
-        parts.append(_name_or_count(map(_name_topology, topologies), "topologies"))
+        parts.append(_name_or_count(map(_name_topology, topologies), "topology", "topologies"))
     if any(run.network["nodes"] > 1 for run in runs.values()):
-        parts.append(_name_or_count((_name_strategy(run) for run in runs.values()), "strategies"))
+        parts.append(_name_or_count((_name_strategy(run) for run in runs.values()), "strategy", "strategies"))
     return ", ".join(parts)
 
 
@@ -114,7 +114,7 @@ def describe_shared_draws(plan: Plan) -> str | None:
     if not plan.shared_draws or len(seeds) == 1:
         return None
     parts = ", ".join(sorted(plan.shared_draws))
-    return f'all seeds share one random {parts}; for a draw per seed, pass seed="{SEED_FORMULA}"'
+    return f'all seeds share one random {parts}; to draw another for each seed, give it seed="{SEED_FORMULA}"'
 
 
 def _format_count(counts: Collection[int], singular: str, plural: str) -> str:
@@ -124,14 +124,14 @@ def _format_count(counts: Collection[int], singular: str, plural: str) -> str:
     return f"{count} {singular if count == 1 else plural}"
 
 
-def _name_or_count(names: Iterable[str], plural: str) -> str:
+def _name_or_count(names: Iterable[str], singular: str, plural: str) -> str:
     distinct = set(names)
-    return distinct.pop() if len(distinct) == 1 else f"{len(distinct)} {plural}"
+    return f"{singular}={distinct.pop()}" if len(distinct) == 1 else f"{len(distinct)} {plural}"
 
 
 def _name_topology(spec: Mapping[str, Any]) -> str:
     if graphs := list_alternating_graphs(spec):
-        return f"alternating between {_join_names(graphs)}"
+        return f"(alternating between {_join_names(graphs)})"
     return _name_part(spec)
 
 

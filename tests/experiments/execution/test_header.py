@@ -16,14 +16,14 @@ LOCAL = {"class": "LocalThenGossip", "params": {"local_steps": 2}}
 @pytest.mark.parametrize(
     ("settings", "ranks", "line"),
     [
-        ({"network": {"nodes": 8}}, 2, "8 nodes on 2 processes, ring, LocalThenGossip"),
+        ({"network": {"nodes": 8}}, 2, "8 nodes on 2 processes, topology=ring, strategy=LocalThenGossip"),
         ({"network": {"nodes": 1}}, 1, "1 node on 1 process"),
-        ({"strategy": "FedAvg"}, 1, "4 nodes on 1 process, FedAvg"),
-        ({"strategy": LOCAL}, 1, "4 nodes on 1 process, ring, LocalThenGossip(local_steps=2)"),
+        ({"strategy": "FedAvg"}, 1, "4 nodes on 1 process, strategy=FedAvg"),
+        ({"strategy": LOCAL}, 1, "4 nodes on 1 process, topology=ring, strategy=LocalThenGossip(local_steps=2)"),
         (
             {"network": {"nodes": 4, "topology": ["ring", "complete"]}},
             1,
-            "4 nodes on 1 process, alternating between ring and complete, LocalThenGossip",
+            "4 nodes on 1 process, topology=(alternating between ring and complete), strategy=LocalThenGossip",
         ),
         (
             {"grid": {"network.nodes": [2, 4], "network.topology": ["ring", "star"], "strategy": [LOCAL, "FedAvg"]}},

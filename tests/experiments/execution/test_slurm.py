@@ -52,7 +52,7 @@ def test_job_arrays_respect_max_array_size(slurm: Workplace) -> None:
     slurm.write("c.json", config())
     command = ["slurm", "c.json", "--seeds", "0:5", "--runs-per-job", "1"]
     jobs, header, shared, *_ = slurm.call(*command).out.splitlines()
-    assert header == "4 nodes on 1 process, ring, LocalThenGossip"
+    assert header == "4 nodes on 1 process, topology=ring, strategy=LocalThenGossip"
     assert shared.startswith("all seeds share one random task")
     assert jobs.startswith("small: jobs 1_0, 1_1, 2_0, 2_1, 3 -> ")
     submitted = Path("submitted").read_text()
