@@ -171,8 +171,9 @@ def _check_argument_names(function: str, signature: inspect.Signature, positiona
     """Raises Python's TypeError for a call that does not fit a signature, with the remedy."""
     leading = [name for name, param in signature.parameters.items() if param.kind is param.POSITIONAL_OR_KEYWORD]
     if positional > len(leading):
-        remedy = "; inputs and targets are one argument: (X, y)" if "train" in leading else ""
-        raise TypeError(f"{function}() takes only {' and '.join(leading)} by position, the others by keyword{remedy}")
+        remedy = "; pass inputs and targets together, as the tuple (X, y)" if "train" in leading else ""
+        allowed = " and ".join(leading)
+        raise TypeError(f"{function}() takes only {allowed} by position, and all other arguments by keyword{remedy}")
     for name in names:
         if name in signature.parameters:
             continue
@@ -246,7 +247,8 @@ class Call:
         """
         seeds = self.options["seeds"]
         if isinstance(seeds, int):
-            raise ConfigError([f"seeds={seeds}: use range({seeds}) for the seeds 0 to {seeds - 1}, or [{seeds}]"])
+            remedy = f"use range({seeds}) for the seeds 0 to {seeds - 1}, or [{seeds}] for that one seed"
+            raise ConfigError([f"seeds={seeds}: expected a list of seeds; {remedy}"])
         if not isinstance(seeds, Iterable):
             raise ConfigError([f"seeds: expected a list or a range, got {seeds!r}"])
         if not isinstance(seeds, Sized):

@@ -192,7 +192,10 @@ def select_held_out_shares(held_out: Mapping[str, Any]) -> dict[str, float]:
     shares = {role: share for role, share in held_out.items() if isinstance(share, int | float)}
     for role, share in shares.items():
         if not 0 <= share < 1:
-            raise ValueError(f"{role} must be a share of the samples from 0 to 1, such as 0.2, or a file, got {share}")
+            raise ValueError(
+                f"{role} must be a fraction of the samples, not their number; got {share}. Pass a value from 0 to 1, "
+                "such as 0.2, or the held-out data themselves"
+            )
     if sum(shares.values()) >= 1:
         raise ValueError(f"test and val are {' and '.join(map(str, shares.values()))} of the samples: nothing is left")
     return shares
@@ -211,8 +214,8 @@ def _check_dataset(name: str, data: Any) -> None:
     inner = data.dataset if isinstance(data, DataLoader) else data
     if isinstance(inner, IterableDataset) or not (hasattr(inner, "__len__") or hasattr(inner, "tensors")):
         raise ValueError(
-            f"{name} is a {type(inner).__name__}, which has no length or no samples by index; "
-            "use a list of the samples, a TensorDataset or (inputs, targets)"
+            f"{name} is a {type(inner).__name__}, but must be a data set that supports len() and indexing; "
+            "use a list of the samples, a TensorDataset or a tuple (inputs, targets)"
         )
     first = data[0] if isinstance(data, list | tuple) and data else None
     if isinstance(first, Dataset | DataLoader) or is_frame(first) or hasattr(first, "column_names"):
@@ -282,7 +285,9 @@ def _arrays_to_dataset(name: str, arrays: Sequence[Any]) -> TensorDataset:
     tensors = [_to_tensor(name, values) for values in arrays]
     if len({tensor.shape[:1] for tensor in tensors}) > 1 or not tensors[0].dim():
         shapes = " and ".join(str(tuple(tensor.shape)) for tensor in tensors)
-        raise ValueError(f"{name} has arrays of the shapes {shapes}; all need one row per sample")
+        raise ValueError(
+            f"{name} has arrays of the shapes {shapes}; their first dimensions must be equal, with one row per sample"
+        )
     return build_dataset(*tensors) if len(tensors) == 2 else TensorDataset(*tensors)
 
 

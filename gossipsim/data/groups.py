@@ -88,7 +88,7 @@ class ByGroup:
         members = [grouped[group[grouped] == k] for k in range(len(groups.names))]
         assigned = _assign_groups([samples for samples in members if len(samples)], nodes, rng)
         shards = [np.concatenate(parts) for parts in zip(np.array_split(mixed, nodes), assigned, strict=True)]
-        return sort_shards(shards, self, len(labels), "use fewer nodes or a larger train_size")
+        return sort_shards(shards, self, len(labels), "use fewer nodes, or more training samples")
 
 
 def _assign_groups(groups: list[Ints], nodes: int, rng: np.random.Generator) -> list[Ints]:

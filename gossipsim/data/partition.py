@@ -168,7 +168,7 @@ class IID:
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:
         shards = np.array_split(make_numpy_generator(generator).permutation(len(labels)), nodes)
-        return sort_shards(shards, self, len(labels), "use fewer nodes or a larger train_size")
+        return sort_shards(shards, self, len(labels), "use fewer nodes, or more training samples")
 
 
 def class_histogram(labels: Tensor, shards: Sequence[Tensor], num_classes: int) -> Tensor:

@@ -96,9 +96,9 @@ class Samples:
                 "datasets.load_dataset, or with the folder of the split for datasets.load_from_disk"
             )
         if isinstance(data, Mapping) or not hasattr(data, "__len__") or not hasattr(data, "__getitem__"):
-            raise ValueError(f"is of {self.kind}, which has no length and no samples by number: use a TensorDataset")
+            raise ValueError(f"is a {self.kind}, which supports neither len() nor indexing: use a TensorDataset")
         if not len(data):
-            raise ValueError(f"is of {self.kind} and has no samples")
+            raise ValueError(f"is a {self.kind} and has no samples")
         self._whole, self.data = data, use_torch_format(data)
         self.has_drawn = False
         self.exceeds_budget = False
@@ -171,7 +171,7 @@ class Samples:
             with reading(self.data):
                 return [self.data[index][name] for index in range(len(self))]
         except KeyError, TypeError, IndexError:
-            raise ValueError(f"is of {self.kind}, whose samples have no {name!r}") from None
+            raise ValueError(f"is a {self.kind} whose samples have no {name!r}") from None
 
     def targets(self) -> Part | None:
         """The targets of all samples, if they are available without reading the inputs."""
@@ -200,12 +200,12 @@ class Samples:
             return self._extract_entries(sample)
         if not isinstance(sample, tuple | list):
             raise ValueError(
-                f"is of {self.kind}, whose samples are not (input, target): use TensorDataset(inputs, targets), "
-                "or pass training_step"
+                f"is a {self.kind} whose samples are not (input, target) pairs; pass a tuple (inputs, targets) "
+                "or a TensorDataset(inputs, targets). For data without targets, pass a training_step"
             )
         if len(sample) != 2:
             raise ValueError(
-                f"is of {self.kind}, whose samples have {len(sample)} parts instead of two, (input, target): "
+                f"is a {self.kind} whose samples have {len(sample)} parts instead of two, (input, target): "
                 f"{SEVERAL_PARTS_REMEDY}"
             )
         return tuple(sample)
@@ -219,14 +219,14 @@ class Samples:
         try:
             return tuple(sample[key] for key in (*self._keys, *self._more))
         except KeyError as error:
-            raise ValueError(f"is of {self.kind}, which has samples without {error}") from None
+            raise ValueError(f"is a {self.kind}, which has samples without {error}") from None
 
     def _find_key(self, sample: Mapping[str, Any], requested: str | None, usual: Sequence[str]) -> str:
         name = requested or next((key for key in usual if key in sample), None)
         if name is None or name not in sample:
             role = "input" if usual is INPUT_NAMES else "target"
             raise ValueError(
-                f"is of {self.kind}, whose samples have {', '.join(map(str, sample))}: say which is the {role}"
+                f"is a {self.kind} whose samples have {', '.join(map(str, sample))}: say which is the {role}"
             )
         return name
 
@@ -237,7 +237,7 @@ class Samples:
             self._channels = self._channels or channels
             if self._channels != channels:
                 raise ValueError(
-                    f"is of {self.kind}, some of whose pictures are {self._channels} and others {channels}: "
+                    f"is a {self.kind}, some of whose pictures are {self._channels} and others {channels}: "
                     'convert all of them to one mode in the data set, such as picture.convert("RGB")'
                 )
         return convert_value(value)
@@ -248,7 +248,7 @@ class Samples:
         if texts and (texts < len(values) or role != "targets"):
             example = next(str(value) for value in values if _is_text(value))
             raise ValueError(
-                f"is of {self.kind}, whose {role} are texts, such as {example[:40]!r}: turn them into numbers"
+                f"is a {self.kind} whose {role} are texts, such as {example[:40]!r}: turn them into numbers"
                 f"{', as a tokenizer does' if role == 'inputs' else ''}"
             )
         try:
@@ -257,10 +257,10 @@ class Samples:
             shapes = {tuple(getattr(value, "shape", ())) for value in values}
             remedy = "; bring them to one shape: crop, resize or pad them, or pass collate" if len(shapes) > 1 else ""
             reason = str(error).partition("\n")[0]
-            raise ValueError(f"is of {self.kind}, whose {role} do not make a tensor: {reason}{remedy}") from error
+            raise ValueError(f"is a {self.kind} whose {role} do not make a tensor: {reason}{remedy}") from error
         if not isinstance(column, np.ndarray) and type(column) is not Tensor:
             raise ValueError(
-                f"is of {self.kind}, whose {role} are of {type(values[0]).__name__}: turn them into tensors"
+                f"is a {self.kind} whose {role} have the type {type(values[0]).__name__}: turn them into tensors"
             )
         return column
 

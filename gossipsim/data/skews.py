@@ -18,7 +18,7 @@ from gossipsim.spec.signature import checked
 
 _MAX_DRAWS = 10_000
 _TRIAL_DRAWS, _MAX_MEAN_LACKING = 100, 50  # if 50 nodes lack samples on average, about one draw in e^50 succeeds
-_FEWER_NODES = "use fewer nodes or a larger train_size"
+_FEWER_NODES = "use fewer nodes, or more training samples"
 
 
 @checked
@@ -180,7 +180,7 @@ class ClassesPerNode:
             if len(members) < len(owning):
                 raise ValueError(
                     f"class {classes[c]} has {len(members)} training samples for {len(owning)} owners ({self} over "
-                    f"{nodes} nodes): use fewer nodes, a smaller classes_per_node or a larger train_size"
+                    f"{nodes} nodes): use fewer nodes, a smaller classes_per_node, or more training samples"
                 )
             for node, share in zip(rng.permutation(owning), np.array_split(members, len(owning)), strict=True):
                 shares[node].append(share)

@@ -105,7 +105,8 @@ def refuse_misplaced_choices(arguments: Mapping[str, object]) -> None:
             for name, part in getattr(value, "__dict__", {}).items():
                 if isinstance(part, Sweep | Tune):
                     remedy = f"pass functools.partial({type(value).__name__}, {name}={part!r})"
-                    raise ConfigError([f"{argument}: an object has one value of {name}; {remedy}"])
+                    problem = f"{name} cannot be swept or tuned inside an object that is already created"
+                    raise ConfigError([f"{argument}: {problem}; {remedy}"])
 
 
 def _is_list_of_parts(argument: str, values: list[Any]) -> bool:

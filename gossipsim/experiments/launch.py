@@ -328,7 +328,10 @@ def _check_process_count(plan: Plan, options: Options) -> list[Issue]:
             if options.processes > largest
             else "use at least 1"
         )
-        return [Issue((), f"{spell_option('processes', options.processes)} does not fit {nodes}; {remedy}")]
+        problem = f"{spell_option('processes', options.processes)} does not fit {nodes}"
+        if options.processes > largest:
+            problem += ", because each process needs at least one node"
+        return [Issue((), f"{problem}; {remedy}")]
     if options.submits_jobs:
         return []
     executor = LocalExecutor(options.processes, options.jobs)

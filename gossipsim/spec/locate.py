@@ -112,7 +112,7 @@ def _describe_missing_module(path: str) -> str:
     own = [found.name for found in pkgutil.iter_modules(get_import_path()) if found.name != module]
     if hint := did_you_mean(module, [*own, *_USUAL_LIBRARIES], similarity=_MIN_SIMILARITY):
         return f"no module '{module}'{hint}"
-    problem = f"no module '{module}' beside the experiment's file, in the working directory, or installed"
+    problem = f"no module '{module}' was found in the experiment file's folder, the working directory or any package"
     if builtin_paths := find_paths_by_name(name):
         return f"{problem} (did you mean '{builtin_paths[0]}'?)"
     return problem

@@ -97,8 +97,8 @@ def describe_unknown_name(kind: str, name: str) -> str:
     if 0 < len(mentions := _find_mentions(name, paths)) <= _MAX_MENTIONS:
         return f"{problem}; the manual mentions it under {' and '.join(mentions)}"
     if name.isidentifier():
-        problem += f"; your own class needs its module, as in 'my_parts.{name}'"
-    return f"{problem}; built in: {', '.join(_list_main_names(kind))}"
+        problem += f"; if it is your own class, add its module, as in 'my_parts.{name}'"
+    return f"{problem}; these are built in: {', '.join(_list_main_names(kind))}"
 
 
 def _find_mentions(name: str, paths: Mapping[str, str]) -> list[str]:

@@ -308,11 +308,13 @@ def _suggest_value(path: str, name: str) -> str:
     if not path.startswith("gossipsim.optim."):
         return ""
     if name == "constraint":
-        return '; for a network, try {"class": "L2", "params": {"radius": "auto*10"}}'
+        return ', its feasible set; for a neural network, try {"class": "L2", "params": {"radius": "auto*10"}}'
     if name == "radius" and path.endswith(".L1"):  # this ball is thin: it contains n weights from about sqrt(n) on
-        return '; try 20 for a linear model, and for a network KSparsePolytope with the radius "auto*10" and k=0.02'
+        return (
+            '; try 20 for a linear model, and for a neural network KSparsePolytope with the radius "auto*10" and k=0.02'
+        )
     if name == "radius":
-        return '; for a network, try "auto*10", which follows the initial norm of each parameter'
+        return '; for a neural network, try "auto*10", which scales with the initial norm of each parameter'
     return ""
 
 

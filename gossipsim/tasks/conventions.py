@@ -183,8 +183,8 @@ class BroadcastLoss(ValueError):
 
 def _describe_broadcast(output: Tensor, target: Tensor) -> str:
     return (
-        f"the model returns {tuple(output.shape)} for targets {tuple(target.shape)}, and the loss broadcasts them "
-        "against each other; use output.view_as(target) in the loss"
+        f"the model returns {tuple(output.shape)} for targets {tuple(target.shape)}, and the loss broadcasts these "
+        "shapes, so it compares each output with the targets of other samples; use output.view_as(target) in the loss"
     )
 
 

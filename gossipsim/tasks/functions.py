@@ -247,7 +247,10 @@ class NodeObjective:
 
     def _average(self, loss: Tensor, samples: int) -> Tensor:
         if loss.numel() != 1 and (self.data is None or loss.numel() != samples):
-            raise ValueError(f"it must return one number, or one per sample of its data, got {tuple(loss.shape)}")
+            raise ValueError(
+                "it must return one number, or one number per sample if you pass data, "
+                f"but its result has the shape {tuple(loss.shape)}"
+            )
         return loss if loss.dim() == 0 else loss.mean()
 
 

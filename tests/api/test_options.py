@@ -110,7 +110,12 @@ def fail_to_build():
         ),
         (train, {"mixing": torch.ones(3, 3)}, "mixing: the matrix on"),
         (minimize, {"constraint": torch.sign, "lr": None, "step_size": "k"}, "step_size: "),
-        (train, {"processes": 20}, "processes=20 does not fit 3 nodes; use at most 3, or raise nodes"),
+        (
+            train,
+            {"processes": 20},
+            "processes=20 does not fit 3 nodes, because each process needs at least one node; "
+            "use at most 3, or raise nodes",
+        ),
         (train, {"jobs": 0}, 'jobs: expected an integer >= 1 or "auto", got 0'),
         (minimize, {"on_error": "ignore"}, 'on_error: expected "record" or "raise", got \'ignore\''),
         (minimize, {"links": 3}, "links: expected a class path"),

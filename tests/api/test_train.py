@@ -217,8 +217,8 @@ def test_unidentifiable_object_trains_each_time() -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"seeds": 3}, r"seeds=3: use range\(3\) for the seeds 0 to 2, or \[3\]"),
-        ({"train": iter(DATA)}, r"train is a \w+, which has no length"),
+        ({"seeds": 3}, r"seeds=3: expected a list of seeds; use range\(3\) for the seeds 0 to 2, or \[3\]"),
+        ({"train": iter(DATA)}, r"train is a \w+, but must be a data set that supports len"),
         ({"topology": "rng"}, r"topology: 'rng' is not the name of a topology \(did you mean 'ring'\?\)"),
         (
             {"lr": 0.1, "optimizer": lambda params: torch.optim.SGD(params, 0.1)},
@@ -227,7 +227,7 @@ def test_unidentifiable_object_trains_each_time() -> None:
         ({"steps": 0}, "^steps: "),
         (
             {"strategy": Slower(gamma=gs.sweep(0.5, 1.0))},
-            r"strategy: an object has one value of gamma; pass functools.partial\(Slower, gamma=sweep\(0.5, 1.0\)\)",
+            r"gamma cannot be swept .* inside an object .*; pass functools.partial\(Slower, gamma=sweep\(0.5, 1.0\)\)",
         ),
     ],
 )

@@ -261,8 +261,8 @@ def test_a_swept_mistake_names_the_entry_of_the_grid(place: Workplace) -> None:
 @pytest.mark.parametrize("processes", [5, 64])
 def test_too_many_processes_are_refused(processes: int, place: Workplace) -> None:
     lines = place.refused(config(), processes=processes)
-    remedy = "use at most 4, or raise network.nodes" if int(processes) > 4 else "use at least 1"
-    assert lines == [f"--processes {processes} does not fit 4 nodes; {remedy}"]
+    problem = f"--processes {processes} does not fit 4 nodes, because each process needs at least one node"
+    assert lines == [f"{problem}; use at most 4, or raise network.nodes"]
 
 
 @pytest.mark.sampled(2)
@@ -289,7 +289,7 @@ def test_too_many_processes_are_refused(processes: int, place: Workplace) -> Non
         (["--seeds", "1,1"], "--seeds: duplicate value 1"),
         (["--processes", "some"], "--processes some: expected auto, nodes or a positive number"),
         (["--processes", "0"], "--processes 0: expected auto, nodes or a positive number"),
-        (["--exp-id", "7"], "--exp-id 7: wf/exp_0007 does not exist (there: none)"),
+        (["--exp-id", "7"], "--exp-id 7: wf/exp_0007 does not exist (existing experiments: none)"),
         (["--exp-id", "7", "--new"], "--exp-id and --new are mutually exclusive"),
         (
             ["--device", "gpu"],

@@ -62,11 +62,11 @@ def test_other_sets_are_read_once() -> None:
     [
         (TensorDataset(torch.zeros(2), torch.zeros(2), torch.zeros(2)), "has 3 tensors, expected two"),
         (TensorDataset(torch.zeros(2)), "has 1 tensors, .* if the inputs are also the targets, pass them twice"),
-        (Stream(), "is of Stream, which has no length"),
-        ([torch.zeros(2)], r"is of list, whose samples are not \(input, target\)"),
-        ((torch.zeros(5, 3), torch.zeros(5)), r"is of tuple, whose samples are not \(input, target\)"),
-        ([{"a": 1, "b": 2}], "is of list, whose samples have a, b: say which is the input"),
-        ([], "is of list and has no samples"),
+        (Stream(), "is a Stream, which supports neither len"),
+        ([torch.zeros(2)], r"is a list whose samples are not \(input, target\)"),
+        ((torch.zeros(5, 3), torch.zeros(5)), r"is a tuple whose samples are not \(input, target\)"),
+        ([{"a": 1, "b": 2}], "is a list whose samples have a, b: say which is the input"),
+        ([], "is a list and has no samples"),
     ],
 )
 def test_sets_without_inputs_and_targets_are_rejected(data: Any, message: str) -> None:

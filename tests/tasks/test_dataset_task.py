@@ -140,7 +140,7 @@ def test_dataset_task_reads_dict_samples() -> None:
     assert Signed.asked == [1, 200, 1, 50]
     assert task.groups[:5] == [0, 1, 2, 3, 0]
     assert len(task.test_groups) == 50
-    with pytest.raises(ValueError, match="train is of Signed, whose samples have features, label, writer: say which"):
+    with pytest.raises(ValueError, match="train is a Signed whose samples have features, label, writer: say which"):
         DatasetTask(Signed(), target="who")
 
 
@@ -249,9 +249,9 @@ def test_unsigned_tokens_are_read_as_integers(kind: Any) -> None:
 @pytest.mark.parametrize(
     ("samples", "message"),
     [
-        ([(torch.zeros(1), 1, 0.5)], r"train is of list, whose samples have 3 parts instead of two, \(input, target\)"),
-        ([("a film", 1)], "train is of list, whose inputs are texts, such as 'a film': turn them into numbers"),
-        ([(torch.zeros(1), "a"), (torch.zeros(1), 2)], "train is of list, whose targets are texts, such as 'a'"),
+        ([(torch.zeros(1), 1, 0.5)], r"train is a list whose samples have 3 parts instead of two, \(input, target\)"),
+        ([("a film", 1)], "train is a list whose inputs are texts, such as 'a film': turn them into numbers"),
+        ([(torch.zeros(1), "a"), (torch.zeros(1), 2)], "train is a list whose targets are texts, such as 'a'"),
         ([(torch.zeros(1), str(k)) for k in range(50)], "its targets are 50 distinct strings, .* too many for classes"),
         ([([1, 2], 0), ([1], 0)], "whose inputs do not make a tensor: .*bring them to one shape"),
         ([([1, 2], 0)] * 256 + [([1], 0)], r"train has samples of different shapes, \(2,\) and \(1,\)"),

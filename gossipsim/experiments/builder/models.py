@@ -245,7 +245,8 @@ def try_model(
             hint = _format_numbering_hint(targets, task.num_classes or 0, output)
             if advice := explain_target_shape(output, targets[samples]):
                 hint = f"; {advice}"
-            raise ValueError(f"with inputs {tuple(inputs[samples].shape)}{set_note}: {reason}{hint}") from error
+            batch = f"a trial batch{set_note} with inputs of shape {tuple(inputs[samples].shape)}"
+            raise ValueError(f"{batch} raised {reason}{hint}") from error
         if name == "train" and isinstance(output, Tensor) and output.dim() == 2:
             num_outputs = output.shape[1]
         elif name == "train" and isinstance(task, LanguageModeling) and has_logits(output):
@@ -343,10 +344,10 @@ def _format_numbering_hint(targets: Values, classes: int, output: object) -> str
     if not len(labels):
         return ""
     low, high = int(labels.min()), int(labels.max())
-    remedy = "number them so, or set num_classes"
+    remedy = "renumber the targets, or set num_classes"
     if isinstance(output, Tensor) and output.dim() == 2 and 1 < output.shape[1] < classes:
         classes = output.shape[1]
-        remedy = f"number them so, or give the model {high + 1} outputs"
+        remedy = f"renumber the targets, or give the model {high + 1} outputs"
     if low >= 0 and high < classes:
         return ""
     if low > 0 and high - low < classes:

@@ -421,7 +421,9 @@ def _inspect_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, da
                     outputs = try_model(model, bound_task, sets, torch.cat(data.shards), with_loss=may_try_loss)
                     uses_non_torch_rng = other_rngs.drawn()
             except ValueError as error:
-                raise config_error("model", f"{run.model['class']} does not fit {run.task['class']} {error}") from error
+                # Data from Python are wrapped in a DatasetTask, a name that the user has not written.
+                source = "the data" if type(task) is DatasetTask else run.task["class"]
+                raise config_error("model", f"{run.model['class']} does not fit {source}: {error}") from error
             warnings = _try_own_loss(models, run.seed, config.batch_size, held_out) if may_try_loss else []
     num_outputs, class_dim, is_normalized = outputs
     if sets and not may_try_loss:

@@ -95,7 +95,7 @@ def _find_numbered(workflow: Path, exp_id: int) -> Path | None:
     if CREATES_NAMED_EXPERIMENT.get():
         return None
     names = ", ".join(path.name for path in existing) or "none"
-    raise ConfigError([f"--exp-id {exp_id}: {directory} does not exist (there: {names})"])
+    raise ConfigError([f"--exp-id {exp_id}: {directory} does not exist (existing experiments: {names})"])
 
 
 def _choose_furthest(plan: Plan, candidates: Sequence[Path]) -> Path | None:

@@ -201,7 +201,7 @@ def _find_optimizer_problems(model: nn.Module, optimizers: list[Any]) -> Iterato
         yield "optimizer: the list has one of them twice"
     for optimizer in optimizers:
         if not (hasattr(optimizer, "param_groups") and hasattr(optimizer, "step")):
-            yield f"optimizer: expected the optimizer of the model, got {optimizer!r}"
+            yield f"optimizer: expected the torch.optim optimizer of your model, got {optimizer!r}"
         elif not set(list_parameters(optimizer)) & set(model.parameters()):
             yield "optimizer: none of its parameters belongs to the model"
         elif len(optimizers) > 1 and needs_closure(optimizer):

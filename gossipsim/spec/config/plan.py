@@ -479,8 +479,11 @@ class _Planner(_SectionPlanner):
                 problems = add_grid_remedy(problems)
             self.errors.add_all(document.origins, (), problems)
         if not document.value.get("task_dirs") and not document.value.get("tasks"):
-            message = "missing: give at least one directory with task.json, models.json and optimizers.json"
-            self.errors.add(document.origins.anchor(("task_dirs",)), f"{message} (or 'tasks' written in place)")
+            message = (
+                'missing: the experiment has nothing to train; add "tasks": [{"task": ..., "models": [...], '
+                '"optimizers": [...]}], or list in "task_dirs" folders with task.json, models.json and optimizers.json'
+            )
+            self.errors.add(document.origins.anchor(("task_dirs",)), message)
 
     def check_metrics(self) -> None:
         """Checks the classes that compute metrics."""

@@ -106,7 +106,7 @@ def _list_other_strategies(algorithm: Algorithm) -> Iterator[str]:
     if properties["directed"] and (path := recommend_for_directed_graph(algorithm)):
         yield f"to keep this graph, use {path} with the weights gossipsim.network.Push (one step per round)"
     if properties["row_stochastic"]:
-        yield 'a strategy of your own accepts it with claims = {"needs": "row_stochastic"}'
+        yield 'if your own strategy works with these weights, give it claims = {"needs": "row_stochastic"}'
 
 
 def _check_gamma(algorithm: Algorithm) -> None:

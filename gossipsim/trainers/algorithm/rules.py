@@ -170,8 +170,8 @@ RULES = (
     Rule(
         SOFTMAX,
         DEFAULT_LOSS,
-        "its outputs are probabilities, and the default loss takes logits; leave out the softmax, or pass "
-        "loss=lambda p, y: F.nll_loss(p.log(), y); loss=F.cross_entropy takes them as logits",
+        "its outputs are probabilities, but the default loss (cross-entropy) expects logits; leave out the softmax, or "
+        "pass loss=lambda p, y: F.nll_loss(p.log(), y). If the outputs are meant as logits, pass loss=F.cross_entropy",
     ),
     Rule(EPSILON, NO_PRIVACY, "epsilon needs trainer.params.privacy"),
     Rule(

@@ -149,7 +149,7 @@ def test_run_that_is_shorter_than_a_round_is_reported(settings, expected):
         (attack("SignFlip", (1, 1)), "distinct IDs"),
         (attack("SignFlip", (0, 1, 2)), "must be honest"),
         ({"topology": {"class": "networkx.empty_graph", "params": {}}}, "use the strategy LocalOnly"),
-        (PATH | {"weights": part("network.Uniform")}, "accepts it with claims"),
+        (PATH | {"weights": part("network.Uniform")}, "give it claims"),
         (
             {"strategy": "CHOCO", "params": {"compressor": TOP_K["compression"], "gamma": lambda t: 0.1 + t / 10}},
             "gamma",
