@@ -284,8 +284,8 @@ def table_lines(directory: Path, width: int = 200, **options: Any) -> list[str]:
     ("seeds", "sweep", "label", "shared", "titles"),
     [
         ([0], {}, "run", "", ["seed 0"]),
-        ([0, 1], {}, "all runs", "", ["seed 0", "seed 1"]),
-        ([3], SWEEP, "all runs", " / nodes=4 / seed 3", ["topology=ring", "topology=complete"]),
+        ([0, 1], {}, "same for all runs", "", ["seed 0", "seed 1"]),
+        ([3], SWEEP, "same for all runs", ", nodes=4, seed=3", ["topology=ring", "topology=complete"]),
     ],
 )
 def test_shared_labels_are_printed_once(
@@ -294,7 +294,8 @@ def test_shared_labels_are_printed_once(
     experiment = Experiment(plan(config(seeds=seeds) | ({"grid": sweep} if sweep else {})), Path("exp_0001"))
     labels = experiment.entries[0].run.labels
     _, _, heading, *lines = run_lines(experiment, terminal=terminal)
-    assert heading == f"{label}: {labels['task']} / {labels['model']} / {labels['optimizer']}{shared}"
+    parts = f"task={labels['task']}, model={labels['model']}, optimizer={labels['optimizer']}"
+    assert heading == f"{label}: {parts}{shared}"
     width = max(map(len, titles))
     assert lines == [f"{k}/{len(titles)} complete {title:{width}} 0.0 s" for k, title in enumerate(titles, 1)]
 

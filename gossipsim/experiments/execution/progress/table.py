@@ -385,12 +385,13 @@ def split_labels(labels: Mapping[str, str], varying: Collection[str]) -> tuple[d
 def format_shared(labels: Mapping[str, str], seed: int, varying: Collection[str]) -> str:
     """A line with the labels that all runs share, given any of the runs. Empty if they share none."""
     shared, _ = split_labels(labels, varying)
-    parts = [label for label in shared.values() if label != UNSWEPT]
+    # The label of a cell already names its settings.
+    parts = [label if name == "cell" else f"{name}={label}" for name, label in shared.items() if label != UNSWEPT]
     if not varying:  # the seed of a single run is its title
-        return f"run: {_SEPARATOR.join(parts)}"
+        return f"run: {', '.join(parts)}"
     if "seed" not in varying:
-        parts.append(f"seed {seed}")
-    return f"all runs: {_SEPARATOR.join(parts)}" if parts else ""
+        parts.append(f"seed={seed}")
+    return f"same for all runs: {', '.join(parts)}" if parts else ""
 
 
 def format_title(labels: Mapping[str, str], seed: int, varying: Collection[str], width: int = sys.maxsize) -> str:
