@@ -50,7 +50,7 @@ from gossipsim.spec.stored_paths import OWN_LOOP
 from gossipsim.utils.containers import get_nested
 from gossipsim.utils.named_warnings import WarningText
 
-_TRAINED_MODELS = "gossipsim.experiments.builder.trained"
+_BUILDER = "gossipsim.experiments.builder"
 """A model is built as for a run, so `Run.model` and `Run.export` call this higher layer by name."""
 
 OWN_LOOP_TRAINER = OWN_LOOP + "OwnLoop"
@@ -273,7 +273,7 @@ class Run:
             FileNotFoundError: if the run has no result, or comes from the user's own loop.
             ValueError: for a node that is missing or does not exist, or if the model cannot be built or has changed.
         """
-        return import_module(_TRAINED_MODELS).load_trained_model(self, node, best)
+        return import_module(f"{_BUILDER}.trained").load_trained_model(self, node, best)
 
     def export(
         self, folder: str | PathLike[str], node: int | str | None = None, *, merged: bool = False, best: bool = False
@@ -292,7 +292,7 @@ class Run:
             FileExistsError: if the folder is not empty.
             FileNotFoundError, ValueError: as :meth:`model`, or if an adapter would leave out trained weights.
         """
-        path: Path = import_module(_TRAINED_MODELS).export_model(self, folder, node, merged, best)
+        path: Path = import_module(f"{_BUILDER}.export").export_model(self, folder, node, merged, best)
         return path
 
     def frames(self) -> list[dict[str, Any]]:
