@@ -79,9 +79,9 @@ def test_mypy_rejects_only_the_wrong_calls(tmp_path):
     """With the options of the project, which reuse the cache of `mypy gossipsim`. Other options take two minutes."""
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
-    readme = tmp_path / "readme.py"
-    readme.write_text(TRAIN + OWN_LOOP + MINIMIZE + UNANNOTATED)
-    command = [sys.executable, "-m", "mypy", script, readme]
+    for name, text in {"readme": TRAIN, "own_loop": OWN_LOOP, "minimize": MINIMIZE}.items():
+        (tmp_path / f"{name}.py").write_text(text + UNANNOTATED)
+    command = [sys.executable, "-m", "mypy", *sorted(tmp_path.glob("*.py"))]
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False).stdout
     expected = {f"script.py:{number}" for number, line in enumerate(SCRIPT.split("\n"), 1) if "# rejected" in line}
     assert set(re.findall(r"([^/\s]+:\d+): error", output)) == expected, output
