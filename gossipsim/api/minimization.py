@@ -12,11 +12,10 @@ from typing import TYPE_CHECKING, Any, Unpack
 from gossipsim.api.axes import advise_problems, write_study
 from gossipsim.api.calls import Call, Draft, SharedOptions, begin_call, collect_view_options, takes_shared_options
 from gossipsim.api.optimizers import add_schedule, optimizer_to_spec
-from gossipsim.experiments.arguments import (
+from gossipsim.experiments.argument_types import (
     ConstraintLike,
     EvaluationInterval,
     Function,
-    Grid,
     NodeData,
     OptimizerLike,
     PointLike,
@@ -26,6 +25,9 @@ from gossipsim.experiments.arguments import (
     StepSizeLike,
     StrategyLike,
     Sweepable,
+)
+from gossipsim.experiments.arguments import (
+    Grid,
     expand_sweep,
     refuse_misplaced_choices,
     replace_none,

@@ -28,8 +28,8 @@ from gossipsim.data.samples import (
 from gossipsim.data.sparse import build_dataset, join_rows
 from gossipsim.utils.limits import get_machine_memory
 from gossipsim.utils.streams import has_drawn, seeded
-from gossipsim.world.gpus import measure_gpu_share
 from gossipsim.world.memory_budget import measure_memory_budget
+from gossipsim.world.rank_devices import measure_gpu_share
 
 MAX_MEMORY_SHARE = 0.25
 """Fraction of the machine's memory that the inputs of a data set may take; larger ones are read on demand."""

@@ -42,7 +42,7 @@ from gossipsim.spec.introspection.python_code import read_code
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.tasks.task import Task
-from gossipsim.world.gpus import measure_gpu_share
+from gossipsim.world.rank_devices import measure_gpu_share
 
 MIN_STACKED_NODES = 4
 """With fewer nodes per process, stacking them gains nothing."""

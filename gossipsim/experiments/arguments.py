@@ -9,18 +9,6 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossipsim.experiments.argument_types import ConstraintLike as ConstraintLike  # noqa: PLC0414
-from gossipsim.experiments.argument_types import EvaluationInterval as EvaluationInterval  # noqa: PLC0414
-from gossipsim.experiments.argument_types import Function as Function  # noqa: PLC0414
-from gossipsim.experiments.argument_types import NodeData as NodeData  # noqa: PLC0414
-from gossipsim.experiments.argument_types import OptimizerLike as OptimizerLike  # noqa: PLC0414
-from gossipsim.experiments.argument_types import PointLike as PointLike  # noqa: PLC0414
-from gossipsim.experiments.argument_types import RegularizerLike as RegularizerLike  # noqa: PLC0414
-from gossipsim.experiments.argument_types import ScheduleLike as ScheduleLike  # noqa: PLC0414
-from gossipsim.experiments.argument_types import StartLike as StartLike  # noqa: PLC0414
-from gossipsim.experiments.argument_types import StepSizeLike as StepSizeLike  # noqa: PLC0414
-from gossipsim.experiments.argument_types import StrategyLike as StrategyLike  # noqa: PLC0414
-from gossipsim.experiments.argument_types import Sweepable as Sweepable  # noqa: PLC0414
 from gossipsim.spec.build import is_spec
 from gossipsim.spec.config import ConfigError, Issue, graphs
 from gossipsim.spec.config.choices import Sweep, Tune, expand_inner_sweeps, find_choices, sweep_to_grid, unfold

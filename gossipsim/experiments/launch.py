@@ -221,8 +221,7 @@ def read_plan(options: Options) -> Plan:
 
 def _pin_named_gpu(plan: Plan) -> bool:
     """Keeps a device such as f"cuda:{local_rank}" for this rank alone. Returns whether the plan names one."""
-    from gossipsim.world.gpus import count_local_ranks
-    from gossipsim.world.rank_devices import pin_gpu
+    from gossipsim.world.rank_devices import count_local_ranks, pin_gpu
 
     device, *others = {str(run.trainer["params"].get("device")) for run in plan.runs}
     # With one rank per machine, all ranks can name the same index, which is part of the keys of their stored runs.

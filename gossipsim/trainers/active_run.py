@@ -10,7 +10,8 @@ from functools import partial
 from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import select_personal
-from gossipsim.spec.objects.state import fill_gaps, find_held_objects, has_gaps
+from gossipsim.spec.objects.gaps import fill_gaps, has_gaps
+from gossipsim.spec.objects.state import find_held_objects
 from gossipsim.strategies import FedAvg, FedBuff
 from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
 from gossipsim.tasks.functions import FunctionTask

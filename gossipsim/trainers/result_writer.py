@@ -50,7 +50,7 @@ from gossipsim.utils.named_warnings import WarningText, read_summary_warnings, t
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.trees import is_tree
 from gossipsim.utils.trials import TRIAL_ERRORS, trial_mode
-from gossipsim.world.collectives import Bytes, exhausting
+from gossipsim.world.byte_transfer import Bytes, exhausting
 
 
 class ResultWriter:

@@ -24,8 +24,6 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import Tensor
 
-from gossipsim.world.byte_transfer import Bytes as Bytes  # noqa: PLC0414
-from gossipsim.world.byte_transfer import exhausting as exhausting  # noqa: PLC0414
 from gossipsim.world.columns import allocate_like, get_sum_dtype, is_long, split_columns, split_message
 from gossipsim.world.transport import Begin, Messages, Transport
 

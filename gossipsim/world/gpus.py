@@ -7,7 +7,6 @@ autograd has threads. macOS can abort a fork in its first backward pass, which l
 
 from __future__ import annotations
 
-import math
 import os
 import re
 import sys
@@ -20,7 +19,6 @@ from typing import Any
 
 import torch
 
-from gossipsim.utils.launchers import is_under_torchrun, read_count
 from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.torch_private import is_bad_cuda_fork
 from gossipsim.world.attention import make_attention_strict
@@ -225,14 +223,3 @@ def read_synced_clock(device: torch.device) -> float:
     if device.type == "cuda":
         torch.cuda.synchronize(device)
     return time.perf_counter()
-
-
-def count_local_ranks() -> int:
-    """The ranks that torchrun has started on this machine; 1 without torchrun."""
-    return max(1, read_count("LOCAL_WORLD_SIZE")) if is_under_torchrun() else 1
-
-
-def measure_gpu_share(device: torch.device) -> int:
-    """This process's share of a GPU's memory, in bytes. The free memory would make last bits depend on the load."""
-    _, total_bytes = torch.cuda.mem_get_info(device)
-    return total_bytes // math.ceil(count_local_ranks() / max(1, torch.cuda.device_count()))

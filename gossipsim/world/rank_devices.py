@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import torch
@@ -12,6 +13,11 @@ from gossipsim.world.gpus import count_gpus, is_gpu, resolve_device
 from gossipsim.world.timeout import name_ranks
 
 _pinned_gpu: str | None = None
+
+
+def count_local_ranks() -> int:
+    """The ranks that torchrun has started on this machine; 1 without torchrun."""
+    return max(1, read_count("LOCAL_WORLD_SIZE")) if is_under_torchrun() else 1
 
 
 def pin_gpu(device: str | None) -> None:
@@ -63,3 +69,9 @@ def require_matching_devices(devices: Sequence[str], problems: Sequence[str | No
             f"device: {name_ranks(on_cpu)} would train on the CPU, and the rest on GPUs; "
             f"use {spell_option('device', 'cpu')} on all ranks, or only machines with a GPU"
         )
+
+
+def measure_gpu_share(device: torch.device) -> int:
+    """This process's share of a GPU's memory, in bytes. The free memory would make last bits depend on the load."""
+    _, total_bytes = torch.cuda.mem_get_info(device)
+    return total_bytes // math.ceil(count_local_ranks() / max(1, torch.cuda.device_count()))

@@ -12,12 +12,12 @@ import torch.distributed as dist
 
 from gossipsim.experiments.execution.torchrun import join_ranks
 from gossipsim.spec.config import ConfigError
-from gossipsim.world.gpus import measure_gpu_share
 from gossipsim.world.process_group import create_torch_group
 from gossipsim.world.rank_devices import (
     choose_rank_device,
     find_missing_gpu,
     find_mixed_devices,
+    measure_gpu_share,
     require_matching_devices,
 )
 from gossipsim.world.rendezvous import describe_local_route

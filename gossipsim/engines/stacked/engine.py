@@ -45,7 +45,7 @@ from gossipsim.utils.streams import generator, global_stream
 from gossipsim.utils.torch_private import get_buffer_slots, get_parameter_slots
 from gossipsim.utils.trees import Tree
 from gossipsim.utils.trials import trial_mode
-from gossipsim.world.gpus import measure_gpu_share
+from gossipsim.world.rank_devices import measure_gpu_share
 
 BLOCK_BYTES = 16 << 20
 """Maximum memory of a block on the CPU: half of an L3 cache."""

@@ -16,7 +16,8 @@ from gossipsim.utils.limits import count_cores
 from gossipsim.utils.spelling import get_spelling, spell_entry, spell_option
 from gossipsim.utils.thread_binding import limit_to_bound_threads
 from gossipsim.world.failure import Failure
-from gossipsim.world.gpus import count_local_ranks, system_allows_forks
+from gossipsim.world.gpus import system_allows_forks
+from gossipsim.world.rank_devices import count_local_ranks
 
 PACE_SECONDS = 5.0
 """A run is watched for this long before its length is estimated, since many runs stop early."""

@@ -36,13 +36,8 @@ from gossipsim.experiments.execution.progress import (
     format_title,
 )
 from gossipsim.experiments.execution.progress.bars import TerminalBars
-from gossipsim.experiments.execution.progress.table import (
-    MetricScope,
-    choose_metric_scopes,
-    format_final_score,
-    list_title_forms,
-    outline_run,
-)
+from gossipsim.experiments.execution.progress.table import MetricScope, choose_metric_scopes, format_final_score
+from gossipsim.experiments.execution.progress.titles import list_title_forms, outline_run
 from gossipsim.experiments.execution.prompts import intercept_prompts
 from gossipsim.experiments.execution.run_entry import RunEntry
 from gossipsim.experiments.execution.terminal import print_plain

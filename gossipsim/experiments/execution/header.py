@@ -10,7 +10,7 @@ from rich.console import Console
 from gossipsim.experiments.execution.executor import Executor
 from gossipsim.experiments.execution.experiment import Experiment
 from gossipsim.experiments.execution.progress import find_varying, format_shared
-from gossipsim.experiments.execution.progress.table import locate_run
+from gossipsim.experiments.execution.progress.titles import locate_run
 from gossipsim.experiments.execution.run_entry import RunEntry
 from gossipsim.experiments.execution.terminal import print_plain
 from gossipsim.spec.config import Plan, RunSpec

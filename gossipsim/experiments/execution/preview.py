@@ -22,7 +22,7 @@ from gossipsim.experiments.execution.experiment import Experiment
 from gossipsim.experiments.execution.layout import choose_layout
 from gossipsim.experiments.execution.local import LocalExecutor
 from gossipsim.experiments.execution.options import Options
-from gossipsim.experiments.execution.progress.table import outline_run
+from gossipsim.experiments.execution.progress.titles import outline_run
 from gossipsim.experiments.execution.run_entry import RunEntry
 from gossipsim.experiments.execution.terminal import print_plain, print_table
 from gossipsim.results.cell_names import CellNames

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.experiments.execution.environment import digest_source
-from gossipsim.experiments.execution.stored_work import Work, date_result, define_metrics, list_changed_metrics
+from gossipsim.experiments.execution.stored_metrics import define_metrics, list_changed_metrics
+from gossipsim.experiments.execution.stored_work import Work, date_result
 from gossipsim.results.derived import remove_derived_files
 from gossipsim.results.files import (
     INPUTS,

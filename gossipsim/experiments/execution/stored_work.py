@@ -13,8 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.experiments.builder.inputs import explain_changed_inputs
-from gossipsim.experiments.execution.stored_metrics import define_metrics as define_metrics  # noqa: PLC0414
-from gossipsim.experiments.execution.stored_metrics import list_changed_metrics as list_changed_metrics  # noqa: PLC0414
 from gossipsim.results.existing import (
     compute_plan_key,
     digest_cell,

@@ -34,8 +34,6 @@ from torch.utils.data import DataLoader, Dataset
 
 from gossipsim.spec.introspection.identity import identify_object
 from gossipsim.spec.introspection.references import find_objects, read_closure
-from gossipsim.spec.objects.gaps import fill_gaps as fill_gaps  # noqa: PLC0414
-from gossipsim.spec.objects.gaps import has_gaps as has_gaps  # noqa: PLC0414
 from gossipsim.spec.objects.handles import is_handle, is_log
 from gossipsim.spec.objects.optimizers import list_parameters
 from gossipsim.utils.trees import Tree, Unsaveable, flatten_tree, is_tree, view_bytes

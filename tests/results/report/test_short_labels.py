@@ -8,7 +8,7 @@ import matplotlib.pyplot as plt
 import pytest
 from rich.console import Console
 
-from gossipsim.experiments.execution.progress.table import outline_run
+from gossipsim.experiments.execution.progress.titles import outline_run
 from gossipsim.experiments.execution.summary import print_outcome, print_results_table
 from gossipsim.results import short_labels
 from gossipsim.results.report.composition import Composition

@@ -12,14 +12,11 @@ from gossipsim.experiments.execution.progress.table import (
     Line,
     Overall,
     ProgressView,
-    find_varying,
     format_duration,
     format_main_metric,
-    format_shared,
     format_speed,
-    format_title,
-    split_labels,
 )
+from gossipsim.experiments.execution.progress.titles import find_varying, format_shared, format_title, split_labels
 
 __all__ = [
     "STATUS_STYLES",

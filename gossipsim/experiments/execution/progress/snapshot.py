@@ -18,11 +18,10 @@ from gossipsim.experiments.execution.progress.table import (
     MetricScope,
     Overall,
     choose_metric_scopes,
-    find_varying,
     format_duration,
     format_main_metric,
-    format_title,
 )
+from gossipsim.experiments.execution.progress.titles import find_varying, format_title
 from gossipsim.results.cells import Run
 from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.files import LABELS, RUN_RECORD, read_json
