@@ -4,6 +4,7 @@ The interface
     base             what every engine does
     node             the model, the optimizer and the streams of a node
     layout           the place of parameters in a row
+    outside_row      buffers and frozen parameters, which are in no row
     queries          losses and derivatives for strategies
     decay            the weight decay of SGD as a term of the gradient
     optimizer_state  optimizer state for checkpoints
@@ -15,6 +16,7 @@ The plain PyTorch step
     accumulation     micro-batches
     reading          the batches of the nodes
     read_ahead       the workers of DataLoaders
+    worker_start     how these workers start
     functions        one function per node
     private_loop     the gradients of DP-SGD
     clipping         shortcuts to their clipped sum
@@ -33,6 +35,7 @@ Shortcuts
 The choice of an engine
     features         the features of a run
     support          those that each engine supports
+    refusals         why an engine does not take a run
     plans            the candidates
     edits            whether built-in optimizers still equal their faster copies
     task_edits       the same for losses, regularizers and metrics
@@ -41,7 +44,9 @@ The choice of an engine
     tolerances       the differences that count as rounding
     selection        asks them in order
     supervisor       continues in the loop if something unsupported appears
+    batch_shapes     finds the step at which augmented batches change their shape
 
 Divergence
     finiteness       notes it, and where it has arisen
+    blow_up          exceptions that count as divergence
 """

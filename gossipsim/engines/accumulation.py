@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from gossipsim.data.columns import is_read_on_demand
 from gossipsim.data.problem import Problem
-from gossipsim.engines.layout import restore_buffers
+from gossipsim.engines.outside_row import restore_buffers
 from gossipsim.engines.task_edits import find_edited_loss
 from gossipsim.utils.torch_private import pytree
 

@@ -25,8 +25,9 @@ from gossipsim.data.batches import Batches
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
 from gossipsim.engines.accumulation import is_mean_over_samples
+from gossipsim.engines.blow_up import BlowUpGuard
 from gossipsim.engines.decay import Group, list_sgd_groups
-from gossipsim.engines.finiteness import BlowUpGuard, Finiteness
+from gossipsim.engines.finiteness import Finiteness
 from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import LATE_DRAWS, Node, NodeConfig, Streams
 from gossipsim.engines.queries import Query
@@ -49,6 +50,12 @@ class Engine(ABC):
     """Evaluates gradients and takes optimizer steps.
 
     Nodes are addressed by their position in the process (`rows`).
+
+    A node keeps its batch until :meth:`forget_batches`, so several gradients can use the same one. Around further
+    oracles within a step (:meth:`answer`), the caller saves and restores what they change.
+
+    The methods from :meth:`compute_outputs` on have defaults. Only engines that declare the corresponding features in
+    :mod:`~gossipsim.engines.support` need to override them.
 
     Attributes:
         name: "loop", "stacked", "closed", "fast" or "functions".
@@ -80,8 +87,6 @@ class Engine(ABC):
     @abstractmethod
     def __iter__(self) -> Iterator[Node]:
         """The individual nodes."""
-
-    # A step. A node keeps its batch until `forget_batches`, so several gradients can use the same one.
 
     @abstractmethod
     def forget_batches(self, rows: Sequence[int]) -> None:
@@ -115,8 +120,6 @@ class Engine(ABC):
     def add_weight_decay(self, rows: Sequence[int], G: torch.Tensor) -> None:  # noqa: B027  it may have no optimizers
         """Adds the weight decay of SGD to these nodes' rows of G (n, d), except for unused parameters."""
 
-    # Further oracles within a step. The caller saves and restores what they change.
-
     @abstractmethod
     def answer(self, rows: Sequence[int], query: Query, out: torch.Tensor) -> None:
         """Writes these nodes' results into their entries of `out`, (n,) or (n, d), without counting them.
@@ -131,8 +134,6 @@ class Engine(ABC):
     @abstractmethod
     def write_pass_states(self, rows: Sequence[int], states: Sequence[PassState]) -> None:
         """Restores states returned by :meth:`read_pass_states`."""
-
-    # Values for strategies and evaluations.
 
     @abstractmethod
     def losses(self) -> torch.Tensor:
@@ -175,8 +176,6 @@ class Engine(ABC):
         """The model that a user's own loop trains; None in a run."""
         return None
 
-    # Checkpoints, and switching to another engine.
-
     @abstractmethod
     def node_states(self) -> list[Tree]:
         """The state of each node between steps, without its row. The format is the same for all engines."""
@@ -184,8 +183,6 @@ class Engine(ABC):
     @abstractmethod
     def load_state_dict(self, trees: Sequence[Tree]) -> None:
         """Restores states returned by :meth:`node_states`."""
-
-    # Only engines that declare the corresponding features in `support` need to override these.
 
     def compute_outputs(self, rows: torch.Tensor, inputs: torch.Tensor, max_samples: int) -> torch.Tensor | None:
         """The model's outputs (m, samples, ...) at the given rows (m, d).

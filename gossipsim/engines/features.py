@@ -14,7 +14,8 @@ from gossipsim.engines.edits import find_edited_oracle
 from gossipsim.engines.layout import RowLayout, list_trainable_parameters
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.optimizer_state import has_train_eval_modes
-from gossipsim.engines.support import GLOBAL_HOOKS_REASON, Feature, Refusal, Support
+from gossipsim.engines.refusals import GLOBAL_HOOKS_REASON, Refusal
+from gossipsim.engines.support import Feature, Support
 from gossipsim.optim.constraints.custom import may_call_set
 from gossipsim.optim.stacking import find_stacking_obstacle, is_elementwise
 from gossipsim.spec.introspection.python_code import CodeReport, is_built_in, read_code

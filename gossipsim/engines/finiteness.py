@@ -1,4 +1,11 @@
-"""Divergence: engines note it and where it has arisen, and the trainer reads it with the losses."""
+"""Divergence: engines note it and where it has arisen, and the trainer reads it with the losses.
+
+A non-finite value must be found where it has arisen, before averaging spreads it to other nodes.
+
+A *mark* has the step, the operation within that step, and the kind of value. Each node keeps its first mark, so the
+earliest mark of all nodes is the origin, on any number of processes. Marks never end a run. They expire if the node's
+weights are finite a step later, as after an optimizer has skipped a gradient.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +18,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-
-from gossipsim.world import PeerLost
-
-# Finds where a non-finite value has arisen, before averaging spreads it to other nodes.
-#
-# A *mark* has the step, the operation within that step, and the kind of value. Each node keeps its first mark, so the
-# earliest mark of all nodes is the origin, on any number of processes. Marks never end a run. They expire if the node's
-# weights are finite a step later, as after an optimizer has skipped a gradient.
 
 
 class Cause(IntEnum):
@@ -50,6 +49,9 @@ class Origins:
 
     No method waits for a GPU. On a CPU, a check of finite values costs one sum.
 
+    Engines call :meth:`mark`, :meth:`check_losses` and :meth:`check_optimizer_step` within an operation.
+    :meth:`check_gradients` and :meth:`check_update` run at its end, before its result can be sent.
+
     Attributes:
         step: The number of the current step.
         marks: The result of :func:`encode_mark` for each node, (n,); 0 if it has none.
@@ -79,8 +81,6 @@ class Origins:
         self.marks[k] = mark
         self._may_have_marks = True
 
-    # Within an operation: the engines
-
     def mark(self, k: int, cause: Cause) -> None:
         """Marks a node whose value is known not to be finite."""
         if self._X is not None:
@@ -105,8 +105,6 @@ class Origins:
                 values = gradient.to_dense().reshape(len(is_spoiled), -1)
                 self._mark_where(rows, is_spoiled & find_non_finite_rows(values), Cause.GRADIENT)
         self._mark_where(rows, is_spoiled, Cause.WEIGHTS)
-
-    # At the end of an operation, before its result can be sent
 
     def check_gradients(self, G: Tensor) -> None:
         """Ends an operation that returns gradients (n, d)."""
@@ -152,9 +150,6 @@ def find_non_finite_rows(X: Tensor) -> Tensor:
 def _is_surely_finite(values: Tensor) -> bool:
     """False also if the sum overflows, or if reading it would wait for a GPU."""
     return values.is_cpu and math.isfinite(values.sum().item())
-
-
-# Whether the nodes are finite
 
 
 class Finiteness:
@@ -214,73 +209,3 @@ def mask_non_finite(gradients: Sequence[torch.Tensor], X: torch.Tensor) -> Itera
         gradient.masked_fill_(is_non_finite.view(shape), 0)
     yield
     X.masked_fill_(is_non_finite.unsqueeze(1), math.nan)
-
-
-# The rule for exceptions of the user's code: on a model that has blown up, they are divergence and not a failure.
-#
-# Much code refuses NaN, such as `torch.distributions`, `BCELoss` and scikit-learn. Each caller catches such an
-# exception before its next collective, and continues with NaN as the result. The ranks therefore stay in step, and the
-# records end the run as usual. Models are inspected only after an exception.
-
-
-SOUND_GROWTH = 1000.0
-"""The factor by which weights may exceed those of a model that has improved on its start."""
-
-
-class BlowUpGuard:
-    """Decides whether an exception counts as divergence. None does before :meth:`enable`, as in a user's own loop.
-
-    Attributes:
-        max_loss: The largest loss of a model that has not blown up.
-        has_run_diverged: Whether the latest evaluation shows divergence, which excuses an exception on any model.
-        has_monitoring_failed: Whether an exception of an evaluation or a callback was excused.
-        first_error: The type and the first line of the first excused exception, or "".
-    """
-
-    def __init__(self) -> None:
-        self._max_weight: float | None = None
-        self.max_loss = math.inf
-        self.has_run_diverged = False
-        self.has_monitoring_failed = False
-        self.first_error = ""
-
-    def enable(self, initial_parameters: Iterable[Tensor], dtype: torch.dtype) -> None:
-        """Applies the rule to the models that start at these parameters."""
-        # Activations overflow long before weights do. At this size, the whole initial model is a rounding error.
-        epsilon = torch.finfo(torch.promote_types(dtype, torch.float32)).eps
-        self._max_weight = max([1.0, *map(_find_magnitude, initial_parameters)]) / epsilon
-
-    def accept_scale(self, row: Tensor) -> None:
-        """Counts the size of a model that has improved on its start as sound. An optimum can be far away."""
-        if self._max_weight is not None:
-            self._max_weight = max(self._max_weight, SOUND_GROWTH * _find_magnitude(row))
-
-    def excuses(
-        self, error: Exception, *weights: Tensor, loss: float | None = None, is_non_finite: bool = False
-    ) -> bool:
-        """Whether the code has raised on a model that has blown up.
-
-        Args:
-            weights: The rows that the code has seen.
-            loss: The model's latest loss.
-            is_non_finite: Whether another of its values, such as a gradient, is known not to be finite.
-        """
-        if self._max_weight is None or isinstance(error, PeerLost):
-            return False
-        has_sound_weights = all(_find_magnitude(values) <= self._max_weight for values in weights)  # NaN is not
-        has_sound_loss = loss is None or loss <= self.max_loss
-        if has_sound_weights and has_sound_loss and not (is_non_finite or self.has_run_diverged):
-            return False
-        if not self.first_error:
-            self.first_error = f"{type(error).__name__}: {error}".splitlines()[0]
-        return True
-
-
-def _find_magnitude(values: Tensor) -> float:
-    """The largest absolute value, without a copy; NaN if any value is."""
-    if not values.numel():
-        return 0.0
-    if values.is_complex():
-        return float(torch.linalg.vector_norm(values.detach(), math.inf))
-    least, most = values.detach().aminmax()  # on a CPU, 15 times as fast as that norm
-    return float(torch.maximum(-least, most))

@@ -28,8 +28,8 @@ from gossipsim.engines.finiteness import is_finite
 from gossipsim.engines.layout import ALIGNMENT, aligned, allocate_padded
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.queries import Query
+from gossipsim.engines.refusals import Refusal, Unstackable
 from gossipsim.engines.stacked.engine import Block, StackedEngine, split_into_blocks
-from gossipsim.engines.support import Refusal, Unstackable
 from gossipsim.engines.tracing.objectives import TracedObjectives
 from gossipsim.models.variable import NodeVariable, Variable
 from gossipsim.optim.constraints import OracleSet

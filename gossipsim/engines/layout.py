@@ -9,19 +9,14 @@ layer of a node therefore begins at a multiple of 64 bytes, whichever nodes shar
 
 from __future__ import annotations
 
-import itertools
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 
 import torch
-from torch import Tensor, nn
-
-from gossipsim.utils.torch_private import get_storage_address
+from torch import nn
 
 ALIGNMENT = 64
 """Alignment in bytes, matching torch's allocator."""
-
-_PLAIN_TENSOR_TYPES = (Tensor, nn.Parameter)
 
 
 class RowLayout:
@@ -81,9 +76,6 @@ def list_trainable_parameters(model: nn.Module) -> list[nn.Parameter]:
     return [p for p in model.parameters() if p.requires_grad]
 
 
-# Aligned rows.
-
-
 def allocate_zero_rows(n: int, d: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     """Zeros (n, d) with contiguous, aligned rows."""
     like = torch.empty(0, dtype=dtype, device=device)
@@ -125,87 +117,3 @@ def is_aligned(X: torch.Tensor) -> bool:
             return False
         expected_stride *= size
     return True
-
-
-# State outside the row: buffers and frozen parameters.
-
-
-@torch.no_grad()
-def restore_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None]) -> None:
-    """Restores buffers and frozen parameters returned by :meth:`RowLayout.buffers_of`, in place if shapes match."""
-    _untie_buffers(model, values)
-    for name, value in values.items():
-        path, _, attribute = name.rpartition(".")
-        module = model.get_submodule(path)
-        current = getattr(module, attribute, None)
-        if not hasattr(module, attribute):  # the forward pass registers it, so a new model could not load it
-            module.register_buffer(attribute, None, persistent=False)
-        if value is None:
-            setattr(module, attribute, None)
-        elif current is None or current.shape != value.shape:  # a buffer that was empty at first, or grows
-            setattr(module, attribute, value.clone())
-        elif isinstance(current, nn.Parameter) and have_same_values(current, value):
-            continue  # the nodes share a frozen parameter until one of them writes to it
-        else:
-            make_writable(current).copy_(value)
-
-
-def find_tied_buffers(model: nn.Module) -> dict[str, str]:
-    """For each further name of a buffer, the name under which torch lists it."""
-    first_names: dict[int, str] = {}
-    tied = {}
-    for name, buffer in model.named_buffers(remove_duplicate=False):
-        first_name = first_names.setdefault(id(buffer), name)
-        if first_name != name:
-            tied[name] = first_name
-    return tied
-
-
-def _untie_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None]) -> None:
-    """Separates buffers that start as one tensor, such as the same zeros, if training has given them other values."""
-    for name, first_name in find_tied_buffers(model).items():
-        value = values.get(name)
-        if value is None:
-            continue
-        buffer = model.get_buffer(name)
-        first_value = values.get(first_name, buffer)
-        if first_value is None or not have_same_values(first_value, value):
-            path, _, attribute = name.rpartition(".")
-            setattr(model.get_submodule(path), attribute, buffer.clone())
-
-
-def make_writable(tensor: Tensor) -> Tensor:
-    """Gives each entry of an expanded tensor its own memory, without which torch refuses to write to it."""
-    if type(tensor) in _PLAIN_TENSOR_TYPES and tensor.layout == torch.strided and 0 in tensor.stride():
-        tensor.data = tensor.contiguous()
-    return tensor
-
-
-def have_same_values(a: Tensor, b: Tensor) -> bool:
-    """`torch.equal`, without reading tensors that share their memory."""
-    return _share_memory(a, b) or torch.equal(a, b.to(a.device))
-
-
-def find_unequal(values: Mapping[str, Tensor], others: Iterable[Mapping[str, Tensor]]) -> set[str]:
-    """The names of the tensors whose values differ in any of `others`. Synchronizes with a GPU at most once."""
-    unequal: set[str] = set()
-    on_gpu = []
-    for other in others:
-        for name in values.keys() & other.keys() - unequal:
-            a, b = values[name], other[name]
-            if a.is_cuda and a.shape == b.shape and not _share_memory(a, b):
-                on_gpu.append((name, a.ne(b.to(a.device)).any()))
-            elif not have_same_values(a, b):
-                unequal.add(name)
-    if on_gpu:
-        names, flags = zip(*on_gpu, strict=True)
-        unequal.update(itertools.compress(names, torch.stack(flags).tolist()))
-    return unequal
-
-
-def _share_memory(a: Tensor, b: Tensor) -> bool:
-    """Whether two tensors are the same view of the same memory. `data_ptr()` would count as a write."""
-    if not all(type(values) in _PLAIN_TENSOR_TYPES and values.layout == torch.strided for values in (a, b)):
-        return False
-    first, second = ((t.device, get_storage_address(t), t.storage_offset(), t.dtype, t.shape) for t in (a, b))
-    return first == second and a.stride() == b.stride()

@@ -39,7 +39,7 @@ from gossipsim.engines.first_step import (
     save_optimizer,
     watch_step,
 )
-from gossipsim.engines.layout import aligned, allocate_zero_rows, find_unequal, restore_buffers
+from gossipsim.engines.layout import aligned, allocate_zero_rows
 from gossipsim.engines.node import (
     LATE_DRAWS,
     AttachNodeId,
@@ -51,6 +51,7 @@ from gossipsim.engines.node import (
     restore_attributes,
 )
 from gossipsim.engines.optimizer_state import has_train_eval_modes
+from gossipsim.engines.outside_row import find_unequal, restore_buffers
 from gossipsim.engines.queries import Query, copy_buffers, differentiate_losses, use_evaluation_mode
 from gossipsim.spec.objects.optimizers import list_parameters
 from gossipsim.utils.progress import note_progress
@@ -61,7 +62,15 @@ from gossipsim.utils.trials import is_trial
 
 
 class LoopEngine(Engine):
-    """Every node has its own optimizer, and its own model with parameters that are views into its row."""
+    """Every node has its own optimizer, and its own model with parameters that are views into its row.
+
+    The methods follow the operations of :class:`~gossipsim.nodes.Nodes`:
+
+        nodes.grad                             compute_gradients
+        nodes.apply                            step
+        nodes.descend                          descend, for a gradient with its step
+        nodes.loss, nodes.hvp, other samples   answer
+    """
 
     name = "loop"
 
@@ -122,8 +131,6 @@ class LoopEngine(Engine):
         """The model that computes the node's loss."""
         return self._nodes[k].model
 
-    # Parameters as views into a row.
-
     def _bind_to_row(self, node: Node, row: torch.Tensor) -> None:
         """Makes the parameters views into a row. They stay the same objects, so the optimizer still refers to them."""
         node.row = row
@@ -148,8 +155,6 @@ class LoopEngine(Engine):
     def _get_views(self, row: torch.Tensor) -> list[torch.Tensor]:
         return self._context.layout.views(row)
 
-    # Batches.
-
     def forget_batches(self, rows: Sequence[int]) -> None:
         for k in rows:
             self._nodes[k].last_pass = None
@@ -167,8 +172,6 @@ class LoopEngine(Engine):
         if node.batch is None:
             node.batch = self._context.load_next_batch(k)
         return node.batch
-
-    # Gradients: `nodes.grad`.
 
     def compute_gradients(
         self, rows: Sequence[int], points: torch.Tensor | None, G: torch.Tensor, keep_losses: bool
@@ -314,8 +317,6 @@ class LoopEngine(Engine):
         batch = self._nodes[k].batch
         inputs = None if batch is None else batch[0]
         return self._context.count_samples(k, inputs)
-
-    # Steps: `nodes.apply`, and `nodes.descend` for a gradient with its step.
 
     def step(self, rows: Sequence[int], G: torch.Tensor) -> None:
         # Clipping and some optimizers change gradients in place, but G may be state of the strategy.
@@ -572,8 +573,6 @@ class LoopEngine(Engine):
 
         return closure
 
-    # Losses of the batches.
-
     def losses(self) -> torch.Tensor:
         self._read_losses()
         entries: list[float] = []
@@ -624,8 +623,6 @@ class LoopEngine(Engine):
         losses = torch.stack(list(unread.values())).tolist()  # one GPU sync for all nodes
         for k, loss in zip(unread, losses, strict=True):
             self._record_loss(k, loss)
-
-    # Further oracles: `nodes.loss`, `nodes.hvp`, and gradients on other samples.
 
     def answer(self, rows: Sequence[int], query: Query, out: torch.Tensor) -> None:
         for k in rows:
@@ -706,8 +703,6 @@ class LoopEngine(Engine):
                 self._nodes[k].loss = state.loss
             restore_buffers(self._get_model(k), state.buffers)
             restore_attributes(self._get_model(k), state.attributes)
-
-    # State outside the rows, and checkpoints.
 
     def write_learning_rates(self, out: torch.Tensor) -> set[float] | None:
         rates: set[float] = set()

@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from gossipsim.data.batches import Batches
 from gossipsim.data.sources import LoaderOrder
 from gossipsim.data.sparse import deserialize_batch, serialize_batch
-from gossipsim.engines.finiteness import BlowUpGuard
-from gossipsim.engines.layout import RowLayout, have_same_values, list_trainable_parameters, restore_buffers
+from gossipsim.engines.blow_up import BlowUpGuard
+from gossipsim.engines.layout import RowLayout, list_trainable_parameters
 from gossipsim.engines.optimizer_state import (
     BUILT_IN_PACKAGES,
     has_own_state_dict,
@@ -31,6 +31,7 @@ from gossipsim.engines.optimizer_state import (
     restore_scheduler,
     scheduler_to_tree,
 )
+from gossipsim.engines.outside_row import have_same_values, restore_buffers
 from gossipsim.engines.privacy import Privacy
 from gossipsim.spec.caller import warn_caller
 from gossipsim.spec.introspection.structure import list_backward_hooks, list_forward_hooks

@@ -17,7 +17,7 @@ from gossipsim.data.splits import Split
 from gossipsim.engines import support
 from gossipsim.engines.base import Engine, EngineContext
 from gossipsim.engines.closed import ClosedFormEngine, LinearProblem, find_linear_kernel
-from gossipsim.engines.closed.engine import LINEAR_MODULES
+from gossipsim.engines.closed.problem import LINEAR_MODULES
 from gossipsim.engines.fast import (
     MAX_COMPILED_BATCH,
     CompiledEngine,
@@ -34,8 +34,8 @@ from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.private_loop import PrivateLoopEngine
 from gossipsim.engines.quick_loop import QuickLoopEngine
+from gossipsim.engines.refusals import NOT_APPLICABLE, Refusal, Relevance
 from gossipsim.engines.stacked.engine import StackedEngine, get_block_bytes, plan_blocks, predict_batch_sizes
-from gossipsim.engines.support import NOT_APPLICABLE, Refusal, Relevance
 from gossipsim.engines.task_edits import find_edited_loss
 from gossipsim.engines.trials import try_stacking, try_steps
 from gossipsim.spec.introspection.python_code import read_code

@@ -7,6 +7,8 @@ A node's later batches need the state after its earlier ones. Most transforms dr
 sample, so that state is predicted. If a prediction fails, each node has only one batch in progress from then on.
 
 With many nodes, only those that are expected to read next have a batch in progress.
+
+The functions from `_prepare_worker` on run in a worker.
 """
 
 from __future__ import annotations
@@ -15,27 +17,23 @@ import copy
 import math
 import multiprocessing
 import os
-import pickle
 import signal
-import sys
-import tempfile
 import threading
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, BrokenExecutor, Future, ProcessPoolExecutor, wait
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
-from multiprocessing.reduction import DupFd, ForkingPickler
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader
 
 from gossipsim.data.sources import LoaderBatches
 from gossipsim.data.untouched import close_datasets
-from gossipsim.spec.caller import WORKER_VARIABLE, warn_caller
+from gossipsim.engines.worker_start import Handover, choose_start_method
+from gossipsim.spec.caller import warn_caller
 from gossipsim.spec.introspection.identity import have_same_identity, identify_object
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.text import format_error_line
@@ -57,6 +55,8 @@ NODES_PER_WORKER = 4
 
 MAX_PREDICTED_DRAWS = 1 << 20
 """Random numbers per batch up to which they are counted. Skipping more would occupy the training process."""
+
+_read_in_worker: Read
 
 
 class _Request(NamedTuple):
@@ -296,11 +296,6 @@ def _restore_state(stream: torch.Generator, state: bytes) -> torch.Generator:
     return stream.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
 
 
-# In a worker
-
-_read_in_worker: Read
-
-
 def _prepare_worker(read: Handover, parent: int) -> None:
     global _read_in_worker  # noqa: PLW0603  inherited by the fork, so that data sets need not be picklable
     _read_in_worker = read.value
@@ -338,66 +333,3 @@ def _inspect_reading(request: _Request, skip: Skip) -> tuple[tuple[Any, bytes] |
     counts = ((words[:-1] == following[0]) & (words[1:] == following[1])).nonzero().flatten().tolist()
     is_even = bool(counts) and counts[0] % len(request.indices) == 0
     return first, counts[0] // len(request.indices) if is_even else None
-
-
-# How the workers of a DataLoader start.
-#
-# A forked worker has the state of the calling process. One that starts anew, by "spawn" or "forkserver", imports the
-# script again and gets the data by pickle. It lacks whatever the script has set below its `__main__` guard.
-
-
-def choose_start_method(loader: DataLoader[Any]) -> str:
-    """The start method of a loader's workers. On Linux it is "fork", unless the user has chosen another one."""
-    method = get_torch_start_method(loader)
-    # Creating any lock sets the global method to the default, so only another method shows a choice.
-    is_chosen = loader.multiprocessing_context is not None or method != _get_default_method()
-    if sys.platform == "linux" and not is_chosen:
-        return "fork"
-    if method == "forkserver" and multiprocessing.parent_process():  # a rank cannot use the server of its parent
-        return "spawn"
-    return method
-
-
-def get_torch_start_method(loader: DataLoader[Any]) -> str:
-    """The start method that the loader itself would use. The global method stays unset."""
-    if loader.multiprocessing_context is not None:
-        return str(loader.multiprocessing_context.get_start_method())
-    return multiprocessing.get_start_method(allow_none=True) or _get_default_method()
-
-
-def _get_default_method() -> str:
-    global_context: Any = multiprocessing.context._default_context
-    return str(global_context._default_context.get_start_method())
-
-
-class Handover:
-    """A value for workers. Those that start anew get it through a temporary file.
-
-    Python would write it to a pipe, and wait forever if the worker ends before it has read a large value.
-    """
-
-    def __init__(self, value: Any) -> None:
-        self.value = value
-        self._files = ExitStack()
-
-    @contextmanager
-    def start_workers(self) -> Iterator[None]:
-        """The context in which workers are started. They end if importing the script calls gossipsim."""
-        os.environ[WORKER_VARIABLE] = "1"
-        try:
-            with self._files:
-                yield
-        finally:
-            os.environ.pop(WORKER_VARIABLE, None)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        file = self._files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115  open until the worker has started
-        ForkingPickler(file).dump(self.value)
-        file.flush()
-        os.lseek(file.fileno(), 0, os.SEEK_SET)
-        return _load_handover, (DupFd(file.fileno()),)
-
-
-def _load_handover(descriptor: Any) -> Handover:
-    with os.fdopen(descriptor.detach(), "rb") as file:
-        return Handover(pickle.load(file))

@@ -25,6 +25,8 @@ LEARNING_RATE = 0.01
 class RowsRehearsal(Engine):
     """Gradient steps on the rows, without models and optimizers. On the device "meta", it computes nothing.
 
+    The nodes have only the sizes of their batches, and no state beside their rows.
+
     Attributes:
         steps: The steps that optimizers would have taken, summed over the nodes.
     """
@@ -87,8 +89,6 @@ class RowsRehearsal(Engine):
     def write_learning_rates(self, out: Tensor) -> set[float]:
         out.fill_(LEARNING_RATE)
         return {LEARNING_RATE}
-
-    # The nodes have only the sizes of their batches, and no state beside their rows.
 
     def forget_batches(self, rows: Sequence[int]) -> None:
         self._batch_sizes.forget(rows)

@@ -35,9 +35,9 @@ from gossipsim.data.problem import Problem
 from gossipsim.engines.base import COMPILED_ENGINES, EngineContext
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.plans import CANDIDATES, Candidate, Plan, Request, choose_loop
+from gossipsim.engines.refusals import NOT_APPLICABLE, Refusal, Unstackable, combine_refusals, format_refusal
 from gossipsim.engines.stacked.engine import UNEQUAL_MODELS
 from gossipsim.engines.supervisor import Choice, EngineSupervisor
-from gossipsim.engines.support import NOT_APPLICABLE, Refusal, Unstackable, combine_refusals, format_refusal
 from gossipsim.engines.trials import try_stacked_forward_pass
 from gossipsim.tasks.task import Task
 from gossipsim.utils.trials import trial_mode

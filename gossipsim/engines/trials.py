@@ -18,8 +18,8 @@ from gossipsim.engines.finiteness import Finiteness
 from gossipsim.engines.layout import RowLayout, allocate_zero_rows, list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig, Streams
+from gossipsim.engines.refusals import Refusal, Unstackable
 from gossipsim.engines.stacked.engine import StackedEngine, predict_batch_sizes
-from gossipsim.engines.support import Refusal, Unstackable
 from gossipsim.engines.tolerances import GRADIENT_TOLERANCE, RELU_TOLERANCE
 from gossipsim.spec.introspection.structure import describe_structure
 from gossipsim.tasks.task import Task

@@ -14,8 +14,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gossipsim.mixing.edges import EMPTY, Edges
-from gossipsim.mixing.messages import Compressed, Message, Sparse, receive_rows, row_bytes
+from gossipsim.mixing.messages import Compressed, receive_rows, row_bytes
 from gossipsim.mixing.plan import build_mixing_plan
+from gossipsim.mixing.sparse_messages import Message, Sparse
 from gossipsim.mixing.state import MixState
 from gossipsim.network import Matrix
 from gossipsim.network.clock import Ids

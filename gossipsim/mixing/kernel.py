@@ -6,9 +6,10 @@ This is the last step of an exchange: :mod:`~gossipsim.mixing.plan` has listed t
 processes are in transit. A matrix product would be shorter, but its rounding depends on which rows it multiplies
 together.
 
-    float32, float64 on a CPU   the machine code of :mod:`gossipsim.utils.native.row_sums`, which rounds as written
-    above without machine code        torch, with the same bits 16 bits                     converted to float32 block
-    by block, with float32 weights, and rounded once on a GPU                    a sparse product
+    float32, float64 on a CPU   the machine code of :mod:`gossipsim.utils.native.row_sums`, which rounds as above
+    without machine code        torch, with the same bits
+    16 bits                     converted to float32 block by block, with float32 weights, and rounded once
+    on a GPU                    a sparse product
 
 Rounded weights need not sum to one: three times float32(1/3) is 1 + 3e-8, so each exchange enlarges the rows. A plan
 with `from_differences` avoids that in float32. Equal rows of W have the same first term, so they still give equal bits.
@@ -125,9 +126,6 @@ def _uses_differences(plan: MixingPlan, X: torch.Tensor) -> bool:
     return plan.from_differences and X.dtype == torch.float32
 
 
-# With machine code.
-
-
 def compile_kernels(dtype: str | None = None) -> None:
     """Compiles the kernels before forking, so that child processes inherit them.
 
@@ -178,9 +176,6 @@ def _get_scratch_address(dtype: torch.dtype, elements: int) -> int:
         buffer = torch.empty(max(elements, CACHE_BYTES // dtype.itemsize), dtype=dtype, device="cpu")
         _scratch_buffers[dtype] = buffer
     return buffer.data_ptr()
-
-
-# With torch.
 
 
 def _combine_in_blocks(plan: MixingPlan, X: torch.Tensor, received: torch.Tensor, out: torch.Tensor) -> None:

@@ -7,6 +7,17 @@ A strategy communicates only through these operations. Each of them does two ind
 - It counts the messages and the time of the simulated network. These are the same for any number of processes, even
   if no byte has moved.
 
+The operations come in this order:
+
+    gossip                `mix(X)`, begin, together        weighted sums over the graph of the round
+    the strategy's own    gather, aggregate, by, by_each   messages that the strategy combines in its own way
+    means                 average, merge, mean             over all nodes, whatever the graph
+    a server              to_server, from_server, ...      not a node; normally every process keeps a copy of its state
+    asynchronous methods  next_arrival, next_pair, swap    the order of events is simulated, and equal on all processes
+
+Over a real network, keeping all processes up to date costs traffic that the algorithm does not have.
+`serve_participants_only` and `set_rows` postpone that update until a record needs it.
+
 The graph of the round and the traffic counters are in the base class, in :mod:`gossipsim.mixing.state`.
 """
 
@@ -26,9 +37,10 @@ from gossipsim.mixing.edges import Edges, share_choices
 from gossipsim.mixing.exchange import Exchange
 from gossipsim.mixing.inbox import Inbox, Route
 from gossipsim.mixing.kernel import combine_rows
-from gossipsim.mixing.messages import Compressed, Compression, Message, Sparse, receive_rows, row_bytes
+from gossipsim.mixing.messages import Compressed, Compression, receive_rows, row_bytes
 from gossipsim.mixing.neighborhoods import Rule, ServerCombiner
 from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
+from gossipsim.mixing.sparse_messages import Message, Sparse
 from gossipsim.mixing.state import MixState, RoundState
 from gossipsim.network import Collective, Mask, Matrix
 from gossipsim.network.clock import Seconds
@@ -65,8 +77,6 @@ class Mix(MixState):
         buffer_bytes: The bytes that averaged buffers add to the round's first message. Exchanges charge them to the
             clock, so only a strategy that advances the clock itself needs them.
     """
-
-    # Gossip: weighted sums over the graph of the round.
 
     def __call__(
         self,
@@ -319,8 +329,6 @@ class Mix(MixState):
             exchange.by_node = partial(neighborhoods.combine, None)
         return exchange
 
-    # Messages that the strategy combines in its own way.
-
     def gather(
         self,
         X: torch.Tensor | Compressed,
@@ -421,8 +429,6 @@ class Mix(MixState):
         plan = self._build_plan(M)
         return self._send(M, plan, X, count, overlaps=False)
 
-    # Means over all nodes, which ignore the graph.
-
     def average(
         self, G: torch.Tensor | Compressed, weights: Weights | None = None, collective: Collective | None = None
     ) -> torch.Tensor:
@@ -468,8 +474,6 @@ class Mix(MixState):
     def _prepare_average(self, X: torch.Tensor | Compressed, mask: Mask, weights: Weights | None) -> Average:
         self.averaged = True
         return Average(self.world, X, mask, weights)
-
-    # A server. It is not a node, and has no process of its own: normally every process keeps a copy of its state.
 
     def to_server(
         self,
@@ -607,8 +611,6 @@ class Mix(MixState):
         attack_draws = partial(draws, self.seed, "attack", self.round)
         return ServerCombiner(own, self.byzantine, rule, attack_draws, model)
 
-    # Asynchronous methods. The order of their events is simulated, so it is the same on every process.
-
     def next_arrival(self, local_steps: ArrayLike = 1, *, nbytes: int | None = None) -> Mask:
         """The mask (N,) of the client whose result reaches the server next. Advances the clock to that arrival.
 
@@ -685,9 +687,6 @@ class Mix(MixState):
         if not 0 <= nbytes < np.inf:
             raise ValueError(f"mix.{operation}: nbytes must be a finite number >= 0, got {nbytes}")
         return int(nbytes)
-
-    # Over a real network, keeping all processes up to date costs traffic that the algorithm does not have. These two
-    # methods postpone the update until a record needs it.
 
     def serve_participants_only(self, X: torch.Tensor, x: torch.Tensor, *state: torch.Tensor) -> None:
         """Saves traffic between records: the server's state is sent only to the processes that need it.

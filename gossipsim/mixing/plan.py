@@ -10,6 +10,9 @@ what to send and what will arrive. On a ring of six nodes, the process that host
 
 The terms of a sum stay in the order of the node IDs, not of the positions, so every layout gives the same bits.
 :mod:`~gossipsim.mixing.state` builds a plan once per matrix, and :mod:`~gossipsim.mixing.kernel` executes it.
+
+A plan offers the same sums in three forms: `sums` for machine code, `on_device` for a GPU, and `terms` for torch on a
+CPU.
 """
 
 from __future__ import annotations
@@ -68,8 +71,6 @@ class MixingPlan:
     def locate(self, sources: Integers) -> Integers:
         """The positions of messages in [hosted rows, received rows]."""
         return _locate(sources, self.hosted, self.halo)
-
-    # The same sums in three forms: for machine code, for a GPU, and for torch on a CPU.
 
     def sums(self, dtype: torch.dtype) -> tuple[Sums, Sums]:
         """The distinct sums over [hosted rows, received rows], and the copies that fill in repeated sums.
@@ -211,9 +212,6 @@ def _select_rows(rows: Integers, device: torch.device) -> RowSelection:
     if len(rows) == 1:
         return slice(int(rows[0]), int(rows[0]) + 1)
     return torch.from_numpy(rows).to(device, non_blocking=True)
-
-
-# The forms in which the kernel takes the sums of a plan.
 
 
 @dataclass(frozen=True)

@@ -93,6 +93,9 @@ class RoundState:
 class MixState:
     """The network of a run, as one process sees it.
 
+    Its methods look up the graph of the round, deliver single messages, and count traffic and simulated time. Between
+    rounds, they make up for deferred updates, and save the state.
+
     Args:
         links: Model of drops and delays. None: reliable links, no simulated time.
         seed: Random seed of the links.
@@ -181,8 +184,6 @@ class MixState:
         """Whether the network compresses messages. A single node sends no messages."""
         return self.compress is not None and self.world.nodes > 1
 
-    # The graph of the current round.
-
     @property
     def matrix(self) -> Matrix:
         """W of this round (N, N), after message loss."""
@@ -254,8 +255,6 @@ class MixState:
         """This process's part of W X. All of W decides on the form of the sums, so all processes choose the same."""
         return build_mixing_plan(W, self.world, from_differences=self.from_differences and _has_unit_row_sums(W))
 
-    # Delivery of individual messages.
-
     def deliver(self, edges: Edges | None) -> tuple[Edges, Edges]:
         """The edges on which a message is sent in this round, and the edges on which it arrives.
 
@@ -288,8 +287,6 @@ class MixState:
         """The neighborhoods of the next exchange, with the attack and its random numbers."""
         attack_draws = partial(draws, self.seed, f"attack {self.exchanges}")
         return Neighborhoods(W, self.world.hosted, self.byzantine, attack_draws, masks)
-
-    # Accounting of traffic and simulated time.
 
     def _record_exchange(self, nbytes: int, departures: Seconds | None = None) -> None:
         """Records an exchange along W_t.
@@ -373,8 +370,6 @@ class MixState:
             yield
         finally:
             self.clock = clock
-
-    # Between rounds: deferred updates and checkpoints.
 
     def catch_up(self) -> None:
         """Updates the rows of idle nodes and the server's state on all processes. Collective.

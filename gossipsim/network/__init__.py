@@ -8,6 +8,7 @@ A network
     matrix_labels  the names of their rows and columns
     fastest        the fastest ones for a graph
     spectrum       their eigenvalues
+    mixing_speed   mixing time and effective number of neighbors
     survivors      the network without failed nodes
 
 Static graphs
@@ -15,6 +16,7 @@ Static graphs
     families       trees, bottlenecks and random graphs
     equitopo       circulant graphs with random hops
     generators     calls a graph's generator
+    edge_limit     refuses a graph that cannot fit into the memory
     forms          graphs from matrices and lists
     graph_files/   graphs from files
 
@@ -27,6 +29,7 @@ Graphs that change
 
 Links and simulated time
     links          drops, absences and speeds
+    server_site    where a server stands
     durations      models of times and bandwidths
     clock          when each node finishes
     arrivals       when results reach an asynchronous server
@@ -74,11 +77,12 @@ from gossipsim.network.fastest import FDLA, FMMC
 from gossipsim.network.forms import Periodic, adjacency
 from gossipsim.network.links import Delivery, Links, among
 from gossipsim.network.matcha import Matcha
+from gossipsim.network.mixing_speed import exact_after
 from gossipsim.network.network import Network, messages
 from gossipsim.network.pairwise import PairwiseGossip, RandomMatching
 from gossipsim.network.periodic import BaseGraph, HyperHypercube, SimpleBaseGraph
 from gossipsim.network.schedule import Schedule
-from gossipsim.network.spectrum import Matrix, Spectrum, contraction, exact_after, spectrum
+from gossipsim.network.spectrum import Matrix, Spectrum, contraction, spectrum
 from gossipsim.network.topologies import (
     OnePeerExponential,
     complete,

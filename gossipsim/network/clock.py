@@ -332,8 +332,6 @@ class Clock:
         """Travel time in seconds of messages that leave at the same time, one from each sender to its receiver."""
         return self.transfers.draw_arrivals(np.zeros(len(senders)), senders, receivers, nbytes)
 
-    # --- asynchronous algorithms: every node computes at its own pace ---
-
     def find_next_finish(self, among: Mask) -> float:
         """The time at which the first node in `among` (N,) finishes its current step."""
         return float(self._begin_first_steps()[among].min())

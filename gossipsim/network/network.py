@@ -14,6 +14,9 @@ has W = [[1.]] and exchanges nothing.
 
 The user's own weights get the graph with its attributes. They and the user's topologies are called with the global
 random generators seeded by the run's seed and the round.
+
+The private members of :class:`Network` come in three groups: properties that are computed once, the texts of its
+problems, and the building and caching of graphs and matrices.
 """
 
 from __future__ import annotations
@@ -33,8 +36,10 @@ import numpy as np
 from scipy.linalg import eigh
 from scipy.sparse.csgraph import connected_components
 
-from gossipsim.network.generators import Draw, check_edge_count
+from gossipsim.network.edge_limit import check_edge_count
+from gossipsim.network.generators import Draw
 from gossipsim.network.matrix_labels import MatrixLabels
+from gossipsim.network.mixing_speed import exact_after
 from gossipsim.network.spectrum import (
     DENSE_LIMIT,
     TOLERANCE,
@@ -44,7 +49,6 @@ from gossipsim.network.spectrum import (
     as_matrix,
     compute_properties,
     contraction,
-    exact_after,
     restore_float32_sums,
     spectrum,
 )
@@ -360,8 +364,6 @@ class Network:
             warnings.extend(self._describe_not_contracting())
         return errors, warnings
 
-    # --- properties, computed once ---
-
     @property
     def _rounds(self) -> range:
         return range(_ROUNDS_WITHOUT_PERIOD if self.period is None else self.period)
@@ -451,8 +453,6 @@ class Network:
             return [self.nodes]
         _, labels = connected_components(graph_to_adjacency(self._union), directed=True, connection="strong")
         return sorted(np.bincount(labels).tolist(), reverse=True)
-
-    # --- messages ---
 
     def _describe_field(self, field: str) -> FieldMessage:
         if field == "topology":
@@ -561,8 +561,6 @@ class Network:
             cause = "negative weights amplify differences"
         problem = f" does not contract (slem = {self._slem:.6g} >= 1): {cause}; {lazy}"
         return [(self._describe_field("weights") + problem).with_name("poor-mixing")]
-
-    # --- building and caching ---
 
     def _get_or_build[T](
         self,

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.engines.base import EngineContext, try_forward_pass
-from gossipsim.engines.layout import make_writable
+from gossipsim.engines.outside_row import make_writable
 from gossipsim.utils.streams import generator, seeded
 from gossipsim.utils.torch_private import get_buffer_slots, identify_storage, list_non_persistent_buffers
 from gossipsim.utils.trials import trial_mode

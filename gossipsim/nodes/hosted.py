@@ -102,8 +102,6 @@ class HostedModels:
         assert self.recipe.privacy is not None
         return self.recipe.privacy.epsilon(spent.tolist())
 
-    # The buffers that travel with a model
-
     @cached_property
     def shared_buffers(self) -> list[str]:
         """The names of the buffers that travel with a model. It may be replaced before the strategy's `init`.
@@ -136,8 +134,6 @@ class HostedModels:
         if model is None:
             model = self.template
         return [torch.empty_like(model.get_buffer(name), device="meta") for name in self.shared_buffers]
-
-    # The optimizers
 
     @cached_property
     def template_optimizer(self) -> torch.optim.Optimizer:

@@ -78,11 +78,10 @@ class KeptState:
         self.records.samples = {name: tuple(summary) for name, summary in state.get("samples", {}).items()}
 
 
-# The numbers that a strategy has passed to `nodes.record` since the last evaluation.
-
-
 class Records:
     """The newest value of each name for each hosted node.
+
+    The values are the numbers that a strategy has passed to `nodes.record` since the last evaluation.
 
     Attributes:
         reserved: The names of the run's other metrics.

@@ -8,6 +8,10 @@ Most strategies need only two operations, `grad` and `apply`. Together with `mix
     nodes.apply(nodes.grad())
     nodes.X[:] = mix(nodes.X)
 
+The operations come in this order: local steps, further oracles, state, random numbers, all nodes, and compression.
+The methods from `get_named_rows` on are not for strategies, but for the loop that drives one: the trainer,
+`Decentralized` or trial rounds.
+
 Four members do the bookkeeping. A strategy never needs them:
 
     HostedModels   the models, their optimizers and the engine
@@ -33,8 +37,9 @@ from gossipsim.compression import Compressor, Shapes
 from gossipsim.data.batches import Batches
 from gossipsim.data.columns import Pair
 from gossipsim.engines.base import Engine, EngineContext
+from gossipsim.engines.blow_up import BlowUpGuard
 from gossipsim.engines.decay import SUSPENDED, suspend_decay
-from gossipsim.engines.finiteness import BlowUpGuard, Finiteness
+from gossipsim.engines.finiteness import Finiteness
 from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams
 from gossipsim.engines.queries import Data
 from gossipsim.engines.reading import BatchReader
@@ -146,8 +151,6 @@ class Nodes:
     def sets(self) -> Sequence[ConstraintSet | None]:
         self.used.add("sets")
         return self.oracles.sets
-
-    # Local steps
 
     def grad(
         self, at: torch.Tensor | None = None, data: Data | torch.Tensor = "batch", *, per_sample: bool = False
@@ -311,8 +314,6 @@ class Nodes:
         """Makes the nodes draw a new sample within the step, for methods that average over several batches."""
         self._ledger.sample.end(self._ledger.list_acting_rows(), self.step_clock.round)
 
-    # Further oracles
-
     def loss(self, at: torch.Tensor | None = None, data: Data | torch.Tensor = "batch") -> torch.Tensor:
         """The loss of each hosted node, (n,); 0 for nodes that do not take part. Counts as `function_evals`.
 
@@ -437,8 +438,6 @@ class Nodes:
             gamma *= float(self.engine.optimizers[0].param_groups[0]["lr"])
         return min(max(gamma, 0.0), 1.0)
 
-    # State
-
     def rows(self, name: str, width: int | None = None, dtype: torch.dtype | None = None) -> torch.Tensor:
         """State of the algorithm: a named matrix (n, d) like X, or (n, width), initially zero.
 
@@ -523,8 +522,6 @@ class Nodes:
         parts = zip(layout.names, layout.slices, layout.shapes, strict=True)
         return {name: X[..., columns].view(X.shape[:-1] + shape) for name, columns, shape in parts}
 
-    # Random numbers
-
     def rand(self, name: str, *shape: int, shared: bool = False) -> torch.Tensor:
         """Uniform random numbers in [0, 1), (n, *shape), with the dtype and device of X.
 
@@ -564,8 +561,6 @@ class Nodes:
         Identical on every rank. For random choices of an algorithm, such as participation and pairing.
         """
         return self.draw_uniform(purpose, index)
-
-    # All nodes
 
     def record(self, name: str, values: torch.Tensor | Sequence[float]) -> None:
         """Stores a number for each hosted node, (n,). The next evaluation records their mean over all nodes as `name`.
@@ -653,8 +648,6 @@ class Nodes:
         self.used.add("mean")
         return self.world.mean(X)
 
-    # Compression
-
     def compress(self, X: torch.Tensor, compressor: Compressor, shapes: Shapes | None = None) -> Compressed:
         """Compresses the rows X (n, width) with the strategy's own compressor; see `mix.compress`.
 
@@ -670,8 +663,6 @@ class Nodes:
 
     def grad_on_shards(self) -> torch.Tensor:
         return self.grad(data="shard")
-
-    # The rest is for the loop that drives a strategy: the trainer, `Decentralized` or trial rounds. See the members.
 
     PARAMETERS = ""  # the name of X among the rows of state
 

@@ -16,8 +16,9 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.data.problem import Problem
+from gossipsim.engines.blow_up import BlowUpGuard
 from gossipsim.engines.edits import is_oracle_edited
-from gossipsim.engines.finiteness import BlowUpGuard, is_finite
+from gossipsim.engines.finiteness import is_finite
 from gossipsim.engines.layout import RowLayout
 from gossipsim.optim.constrained import RuledOptimizer, choose_sets
 from gossipsim.optim.constraints import ConstraintSet, OracleSet

@@ -63,6 +63,9 @@ class StepWatcher(Protocol):
 class StepClock:
     """The steps and rounds of a run. It is identical on every process.
 
+    Checkpoints store its counters with the nodes (:meth:`read_counters`), and the rest with the strategy
+    (:meth:`read_stepping`).
+
     Attributes:
         step: Local steps per node so far.
         round: The number of the current round, from 0.
@@ -120,8 +123,6 @@ class StepClock:
         self.between_steps = _do_nothing
         self.begin_closing = None
         self._undo_closing = _do_nothing
-
-    # The calls of a strategy
 
     def limit_steps(self, count: int) -> int:
         """`count`, or the steps that remain until :attr:`last_exchange` if they are fewer."""
@@ -234,8 +235,6 @@ class StepClock:
             self._joins_updates = False
         self._count_step()
 
-    # The rounds
-
     def begin_round(self, number: int) -> None:
         self.round = number
         self.is_within_round = True
@@ -301,8 +300,6 @@ class StepClock:
                 f"{self.strategy_name} took no step in {self._idle_rounds} rounds; a round must call nodes.apply(G) or "
                 "nodes.end_step(), or update nodes.X with nodes.grad()"
             )
-
-    # Checkpoints store the counters with the nodes, and the rest with the strategy.
 
     def read_counters(self) -> dict[str, Tree]:
         return {"step": self.step, "events": self._events, "unseen_step": self._is_step_unseen}

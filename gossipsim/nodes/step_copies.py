@@ -13,7 +13,8 @@ from torch import Tensor, nn
 from gossipsim.data.problem import Problem
 from gossipsim.engines.base import compute_loss
 from gossipsim.engines.finiteness import decode_mark, find_non_finite_rows
-from gossipsim.engines.layout import list_trainable_parameters, restore_buffers
+from gossipsim.engines.layout import list_trainable_parameters
+from gossipsim.engines.outside_row import restore_buffers
 from gossipsim.nodes.hosted import HostedModels
 from gossipsim.utils.trees import Tree
 

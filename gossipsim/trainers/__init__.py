@@ -4,6 +4,7 @@ A run
     algorithm/          the strategy with its network, and its rounds; own loops use it, too
     supervised          the built-in trainer
     options             what a run reads from it
+    budget              the length of a run as a cost
     components          its inputs
     active_run          builds what the loop needs
     loop                the training loop
@@ -32,6 +33,7 @@ Evaluations
 
 Further measurements
     consensus           the distances between the nodes
+    drift               how much the nodes' local updates differ in direction
     model_metrics       sparsity, rank and pruning
     partial_metrics     those that changed before a resume
     batch_dependence    metrics that depend on the batch size
@@ -41,14 +43,19 @@ Further measurements
 Records
     record_schedule     when they are due
     record_writer       measures them
+    round_ends          evaluations within a round
     recorder            writes their files
     background_records  measures while training continues
+    monitoring_plan     which settings compute the averaged model, and their cost
     timing              timing.jsonl
+    real_traffic        the bytes that processes really send
     result_writer       parameters.npz and summary.json
+    set_summary         describes the feasible sets for summary.json
     node_arrays         the arrays with an entry per node
 
 Checkpoints
     checkpointing       when to save and to stop
+    polls               how all ranks learn of a signal, or of the time
     checkpoints         their files
     part_states         the states of the user's objects, and what they lack
 """

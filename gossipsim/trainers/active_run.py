@@ -17,22 +17,26 @@ from gossipsim.strategies.round_lengths import steps_per_round, takes_local_step
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.trainers.algorithm.attributes import PartState
 from gossipsim.trainers.algorithm.global_draws import is_built_in
-from gossipsim.trainers.background_records import BackgroundRecords, MonitoringPlan
+from gossipsim.trainers.background_records import BackgroundRecords
+from gossipsim.trainers.budget import Budget
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.components import Components
 from gossipsim.trainers.divergence import Diverged, DivergenceCheck
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.loop import TrainingLoop
-from gossipsim.trainers.options import Budget, CheckedOptions
+from gossipsim.trainers.monitoring_plan import MonitoringPlan
+from gossipsim.trainers.options import CheckedOptions
 from gossipsim.trainers.outside_state import StateWatch
 from gossipsim.trainers.part_states import UserParts
 from gossipsim.trainers.presence import Presence
+from gossipsim.trainers.real_traffic import RealTraffic
 from gossipsim.trainers.record_schedule import EvaluationCost, RecordSchedule, Snapshots
-from gossipsim.trainers.record_writer import RecordWriter, RoundEnds
+from gossipsim.trainers.record_writer import RecordWriter
 from gossipsim.trainers.recorder import Recorder
+from gossipsim.trainers.round_ends import RoundEnds
 from gossipsim.trainers.run_callbacks import RunCallbacks
-from gossipsim.trainers.timing import RealTraffic, RunTimer
+from gossipsim.trainers.timing import RunTimer
 from gossipsim.utils.freed_memory import release_freed_memory
 from gossipsim.utils.named_warnings import WarningText, to_run_message
 from gossipsim.utils.spelling import spell_entry, spell_option, spell_setting

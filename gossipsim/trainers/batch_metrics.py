@@ -1,7 +1,7 @@
 """Evaluations of tasks that load their batches: with a `training_step`, or batches of any structure.
 
-Losses are combined as in :mod:`~gossipsim.trainers.batch_metrics`. Metrics see the outputs of the whole set, if these
-have one row per sample and the same width.
+Losses are combined as in :class:`BatchObjective`. Metrics see the outputs of the whole set, if these have
+one row per sample and the same width.
 """
 
 from __future__ import annotations
@@ -217,14 +217,13 @@ def _join_batches(batches: Iterator[tuple[Any, Any]]) -> Iterator[tuple[Any, Any
                 yield first
 
 
-# The objective on a shard, for tasks that load their batches.
-#
-# The results of a `training_step` are means over the batches, weighted by their samples. Any other loss is combined as
-# `reductions` says, for instance to the mean over all tokens.
-
-
 class BatchObjective:
-    """:class:`~gossipsim.trainers.metrics.LocalObjective` for a training set that is (indices, labels)."""
+    """:class:`~gossipsim.trainers.metrics.LocalObjective` for a training set that is (indices, labels).
+
+    The results of a `training_step` are means over the batches, weighted by their samples. Any other loss is combined
+    as
+    :mod:`~gossipsim.tasks.reductions` says, for instance to the mean over all tokens.
+    """
 
     def __init__(self, model: EvaluationModel, task: DatasetTask, batches: EvaluationBatches) -> None:
         self._model = model
@@ -277,11 +276,11 @@ class BatchObjective:
         return total / divisor
 
 
-# Loads the batches of an evaluation, with random numbers that do not depend on the process or on the order.
-
-
 class EvaluationBatches:
-    """The batches of a task whose sets are (indices, labels)."""
+    """The batches of a task whose sets are (indices, labels).
+
+    They are loaded with random numbers that do not depend on the process or on the order.
+    """
 
     def __init__(self, model: EvaluationModel, task: DatasetTask, batch_size: int | None) -> None:
         self._model = model

@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gossipsim.engines.layout import find_tied_buffers, find_unequal
 from gossipsim.engines.node import read_attributes
+from gossipsim.engines.outside_row import find_tied_buffers, find_unequal
 from gossipsim.mixing.averaging import average_masked
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes

@@ -2,6 +2,15 @@
 
 States are converted to bytes without pickle, and stored in files with checksums. Rank 0 writes and reads the states of
 the nodes piece by piece, so it never holds those of other ranks.
+
+The folder `checkpoint` of a run has its two newest states. Each has two files:
+
+    step_000000120.pt      a line of JSON with the skeletons, the bytes that all ranks share, and those of each node
+    step_000000120.json    its seal: size and SHA-256, the run's key, step, round, format version
+
+The seal is written after its file, and the oldest state is removed after the seal, so a usable state remains if the
+process or the machine dies. A file that does not match its seal is not read. When the run is finished, its newest
+state moves to the folder `last_states` of the experiment, from where a longer run can continue.
 """
 
 from __future__ import annotations
@@ -43,15 +52,6 @@ from gossipsim.utils.trees import (
 from gossipsim.utils.write_errors import wrap_write_errors
 from gossipsim.world import World
 from gossipsim.world.byte_transfer import PIECE_BYTES, Bytes, collect_bytes, open_share
-
-# Checkpoints of a run: the folder `checkpoint` with its two newest states, and when the next one is due.
-#
-#     step_000000120.pt      a line of JSON with the skeletons, the bytes that all ranks share, and those of each node
-#     step_000000120.json    its seal: size and SHA-256, the run's key, step, round, format version
-#
-# The seal is written after its file, and the oldest state is removed after the seal, so a usable state remains if the
-# process or the machine dies. A file that does not match its seal is not read. When the run is finished, its newest
-# state moves to the folder `last_states` of the experiment, from where a longer run can continue.
 
 LAST_STATES_FOLDER = "last_states"
 """Folder in the directory of an experiment, with a subfolder per run, named by its key."""

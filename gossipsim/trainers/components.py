@@ -1,4 +1,8 @@
-"""The interface of trainers, and their inputs, which `build_components` builds from the specs of a run."""
+"""The interface of trainers, and their inputs, which `build_components` builds from the specs of a run.
+
+A trainer has the method `fit` of `SupervisedTrainer`. Its attributes with the names of :class:`TrainerConfig` determine
+how the nodes are built and checked.
+"""
 
 from __future__ import annotations
 
@@ -71,12 +75,6 @@ def get_schedule_unit(run: RunSpec) -> str:
 def cast_samples(tensors: Iterable[Values], device: torch.device, dtype: torch.dtype) -> tuple[Any, Any]:
     inputs, targets = (cast_tensor(t, device, dtype) for t in tensors)
     return inputs, targets
-
-
-# The interface of trainers.
-#
-# A trainer has the method `fit` of `SupervisedTrainer`. Its attributes with the names of
-# `TrainerConfig` determine how the nodes are built and checked.
 
 
 @dataclass(frozen=True)

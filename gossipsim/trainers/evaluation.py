@@ -33,7 +33,8 @@ from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
 from gossipsim.tasks.signatures import choose_eval_batch_size
 from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers.batch_metrics import BatchMetrics
-from gossipsim.trainers.consensus import ConsensusState, DriftMeter
+from gossipsim.trainers.consensus import ConsensusState
+from gossipsim.trainers.drift import DriftMeter
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.held_out import HeldOutSets, LocalMetrics
 from gossipsim.trainers.metrics import LocalObjective, MetricValues, SetMetrics, all_gather_json, flatten_metrics
@@ -111,8 +112,6 @@ class Evaluator:
         """Measures :attr:`drift` every `every` steps and at the last one; None disables it."""
         if every is not None:
             self.drift = DriftMeter(self.nodes, mix, every, total)
-
-    # Records
 
     def all_metrics(self, state: ConsensusState, local_metrics: LocalMetrics) -> MetricValues:
         """All metrics of a record in history.jsonl, in its order."""
@@ -257,8 +256,6 @@ class Evaluator:
                 if metric in by_sparsity[sparsity]:
                     values[name] = by_sparsity[sparsity][metric]
         return values
-
-    # The summary
 
     @property
     def warnings(self) -> list[str]:

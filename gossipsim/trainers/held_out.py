@@ -9,8 +9,9 @@ from functools import partial
 import torch
 
 from gossipsim.data.splits import Split
-from gossipsim.engines.layout import aligned, find_unequal
+from gossipsim.engines.layout import aligned
 from gossipsim.engines.node import restore_attributes
+from gossipsim.engines.outside_row import find_unequal
 from gossipsim.trainers.buffers import read_hosted_attributes
 from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.evaluation_plan import draw_subset, select_evaluated_nodes
@@ -99,8 +100,6 @@ class HeldOutSets:
         """The numbers of nodes in the `local_` metrics of the earlier evaluations, and of the last one."""
         return len(self._earlier_ids), len(self._last_ids)
 
-    # One model
-
     def measure(self, row: torch.Tensor) -> MetricValues:
         """`val_loss`, `test_accuracy`, ... of the model at `row`."""
         measured, self._measured_mean = self._measured_mean, None
@@ -124,8 +123,6 @@ class HeldOutSets:
             for name, values in by_name.items():
                 metrics[f"{prefix}{split}_{name}"] = values
         return metrics
-
-    # The nodes' own models
 
     def local_metrics(self, state: ConsensusState | None = None) -> LocalMetrics:
         """`local_<split>_<metric>` of the evaluated nodes, and `own_test_<metric>` of all honest nodes with test data.

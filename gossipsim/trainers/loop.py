@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 class TrainingLoop:
     """Drives the rounds of one run. Its methods are collective. Bytes count as monitoring unless the strategy runs.
 
+    `_follow_steps` installs the hooks of the step clock. They run inside the strategy's round.
+
     Attributes:
         finished_step: The last step whose callbacks have run and whose records are written.
     """
@@ -123,8 +125,6 @@ class TrainingLoop:
             self._supervisor.check_traces()
         if due.fields or due.needs_rows:
             self._writer.write(due)
-
-    # The hooks, which run inside the strategy's round
 
     @contextmanager
     def _follow_steps(self) -> Iterator[None]:

@@ -24,8 +24,9 @@ import torch
 from gossipsim.data.columns import is_read_on_demand
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
-from gossipsim.engines.layout import find_tied_buffers, find_unequal, list_trainable_parameters, restore_buffers
+from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.engines.node import read_attributes, restore_attributes
+from gossipsim.engines.outside_row import find_tied_buffers, find_unequal, restore_buffers
 from gossipsim.engines.task_edits import find_edited_loss, find_edited_metrics
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes

@@ -98,8 +98,6 @@ class UserParts:
                 omissions.omit(_read_initial_values(part), part.name)
         self.initial_digests = omissions.compute_digests()
 
-    # Saving
-
     def save(self, shared: Tree, nodes: Sequence[Tree]) -> dict[str, Tree]:
         """Further entries of a checkpoint's `shared` state. States that differ from rank 0's are added to a node.
 
@@ -143,8 +141,6 @@ class UserParts:
             nodes[0][entry] = states
         names = {"omitted": sorted(omitted), "bound": sorted(differing - paths), "rows": sorted(rows)}
         return {"states": states, "processes": self._world.size, **names}
-
-    # Loading
 
     def find_gaps(self, shared: Tree) -> Gaps:
         """What these processes would lack after loading the shared state of a checkpoint."""

@@ -18,7 +18,6 @@ from typing import Any
 
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
-from gossipsim.nodes.rows_mark import RowsMark
 from gossipsim.results.metrics import WITHIN_ROUND
 from gossipsim.trainers.background_records import BackgroundRecords, Measured
 from gossipsim.trainers.consensus import ConsensusState
@@ -27,6 +26,7 @@ from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.held_out import LocalMetrics
 from gossipsim.trainers.record_schedule import SCALAR_FIELDS, Due, RecordSchedule, make_snapshot
 from gossipsim.trainers.recorder import Recorder
+from gossipsim.trainers.round_ends import RoundEnds
 from gossipsim.trainers.run_callbacks import RunCallbacks
 from gossipsim.trainers.timing import RunTimer
 from gossipsim.world.launcher import Emit
@@ -109,8 +109,6 @@ class RecordWriter:
         self.mix.catch_up()  # idle nodes may still hold an old model
         return self.nodes.at_averages()
 
-    # records that arrive later
-
     def _can_postpone(self, due: Due) -> bool:
         """False for records that run a model, and for rows on GPUs, since NCCL needs one order of calls."""
         if due.evaluation or due.is_last or (due.needs_rows and not self.nodes.X.is_cpu):
@@ -149,8 +147,6 @@ class RecordWriter:
                         self._handle_non_finite(ConsensusState(self.evaluator.reported))
             if record.due.snapshot and self.nodes.world.rank == 0:
                 self.recorder.write("nodes", make_snapshot(record.step, record.round, record.distances.tolist(), {}))
-
-    # steps.jsonl
 
     def _write_step(self, fields: Collection[str], state: ConsensusState) -> bool:
         """Appends these fields to steps.jsonl. Returns False if a node or a value is not finite."""
@@ -205,8 +201,6 @@ class RecordWriter:
             self.divergence.report(state)
         if self.divergence.stops_run:
             self.divergence.debug_origin(reported.model)
-
-    # history.jsonl, timing.jsonl and nodes.jsonl
 
     def _write_evaluation(self, state: ConsensusState, *, is_last: bool) -> None:
         """Evaluates, and shows the record to the callbacks. `is_last`: it is already known that no step follows."""
@@ -302,91 +296,3 @@ class RecordWriter:
         if self.nodes.world.rank == 0:
             snapshot = make_snapshot(self.nodes.step, self.mix.round, distances.tolist(), local_metrics)
             self.round_ends.write("nodes", snapshot)
-
-
-# Evaluations within a round.
-#
-# Between two exchanges, nothing was sent for the averaged model, and the nodes' own models have drifted
-# for an arbitrary number of steps. So the evaluations of epochs and of "auto" are postponed to the end of their round.
-#
-# A number or "log" as `eval_every` places them exactly. Those within a round get the mark `within_round`. Targets,
-# early stopping and the best model ignore them. With one of these, the evaluation is repeated at the end of its round.
-#
-# A round may end with a gradient, and the trainer records before that gradient. Such a step only looks like one within
-# the round. Marked records are therefore held back until the round has shown whether another step follows.
-
-
-class RoundEnds:
-    """Writes the records of evaluations, and keeps track of those within rounds. Its methods are collective.
-
-    Args:
-        waits: Whether an evaluation within a round is postponed to its end.
-        repeats: Whether one that is not postponed is repeated there.
-        has_local_steps: Whether the strategy is known to take several steps per round.
-
-    Attributes:
-        owes_evaluation: Whether the current round must end with an evaluation.
-        postponed_step: The first step of the current round whose evaluation has been postponed, or None.
-    """
-
-    def __init__(self, nodes: Nodes, recorder: Recorder, *, waits: bool, repeats: bool, has_local_steps: bool) -> None:
-        self._nodes = nodes
-        self._recorder = recorder
-        self._waits = waits
-        self._repeats = repeats
-        self._has_local_steps = has_local_steps
-        self.owes_evaluation = False
-        self.postponed_step: int | None = None
-        self._held: list[tuple[str, dict[str, Any]]] = []
-        self._evaluated_rows: RowsMark | None = None  # None unless records are held back
-
-    def postpone_evaluation(self) -> bool:
-        """Call it if an evaluation is due. Returns whether it waits for the end of the round."""
-        clock = self._nodes.step_clock
-        if not (self._waits and clock.is_within_round and clock.step < clock.total):
-            return False
-        # With no more steps than rounds, this is the round's only step, and a gradient has followed it.
-        if not self._has_local_steps and clock.step <= clock.round + 1:
-            return False
-        self.owes_evaluation = True
-        self.postponed_step = self.postponed_step or clock.step
-        return True
-
-    def begin_evaluation(self, *, is_marked: bool) -> None:
-        """Call it before the records of an evaluation are written."""
-        self.release()
-        self.postponed_step = None
-        self.owes_evaluation = is_marked and self._repeats
-        if is_marked:
-            self._evaluated_rows = RowsMark(self._nodes)
-
-    def write(self, name: str, record: dict[str, Any]) -> None:
-        """Like `Recorder.write`."""
-        if self._evaluated_rows is None:
-            self._recorder.write(name, record)
-        else:
-            self._held.append((name, record))
-
-    def rewrite_evaluation(self, record: dict[str, Any]) -> None:
-        """Call it after a change of the record that has just been passed to :meth:`write`."""
-        if self._evaluated_rows is None and self._nodes.world.rank == 0:  # otherwise it has not been written
-            self._recorder.amend(record)
-
-    def release(self) -> None:
-        """Writes the records that are held back. Call it after a further step, and when the run ends."""
-        held = self._held
-        self._held = []
-        self._evaluated_rows = None
-        for name, record in held:
-            self._recorder.write(name, record)
-
-    def end_round(self) -> None:
-        """Call it if a round has ended without a further step since the trainer has recorded."""
-        if self._evaluated_rows is None:
-            return
-        if self.owes_evaluation:  # the repetition has the same step, and takes their place
-            self._held = []
-        elif not self._evaluated_rows.has_change():  # the evaluation has seen the result of the round
-            for _, record in self._held:
-                record.pop(WITHIN_ROUND, None)
-        self.release()

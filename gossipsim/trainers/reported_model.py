@@ -11,7 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from gossipsim.engines.layout import find_unequal
+from gossipsim.engines.outside_row import find_unequal
 from gossipsim.mixing.averaging import average_masked
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
@@ -46,8 +46,6 @@ class ReportedModel:
         self.has_personal_models = self.world.nodes > 1 and (plan.is_isolated or bool(plan.personal))
         self.model = EvaluationModel(nodes)
         self._starts_with_buffers = bool(read_persistent_buffers(nodes.template))  # later, the ranks may disagree
-
-    # The nodes
 
     @property
     def mask(self) -> Mask | None:
@@ -121,8 +119,6 @@ class ReportedModel:
         by_node = self.select_reported(self.gather_per_node(torch.tensor(digests, dtype=torch.float64)))
         statistics = "local" if len(torch.unique(by_node)) > 1 else "equal"
         return {"running_statistics": statistics, "changing_buffers": names}
-
-    # The model
 
     @property
     def is_model_mean_of_nodes(self) -> bool:

@@ -67,8 +67,6 @@ class TrainObjective:
         """Selects the samples of further evaluations: those of the last one, or of the earlier ones."""
         self._shards = self._last_shards if is_last else self._earlier_shards
 
-    # The objective
-
     def train_loss(self, row: torch.Tensor, *, gradient: bool = False) -> tuple[float, torch.Tensor | None]:
         """The objective f(row) + r(row), with f the mean over nodes of f_i, and on request the gradient of f (d,)."""
         loss, slope = self._evaluate_smooth_part(row, gradient=gradient)
@@ -144,8 +142,6 @@ class TrainObjective:
         by_node = all_gather_json(self._world, self._step_metrics)
         means = average_parts([PartMetrics(1, by_node[node]) for node in self._reported.honest_ids])
         return {f"train_{name}": value for name, value in means.items()}
-
-    # Optimality and feasibility
 
     @property
     def knows_optimum(self) -> bool:

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, Dataset, default_collate
 
 import gossipsim as gs
 from gossipsim.data import in_memory
-from gossipsim.engines.read_ahead import choose_start_method
+from gossipsim.engines.worker_start import choose_start_method
 from tests.api.small import X, Y, cross_entropy, net, train
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gossipsim.trainers import checkpointing
+from gossipsim.trainers import checkpointing, polls
 from gossipsim.trainers.algorithm.attributes import PartState
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.part_states import UserParts
@@ -74,8 +74,8 @@ def test_errors_matter_only_for_due_checkpoints():
     [(1, False, 1), (50, False, 10), (5000, False, 200), (4, True, 8), (50, True, 25)],
 )
 def test_polls_follow_the_speed_of_the_rounds(monkeypatch, per_second, light, rounds):
-    monkeypatch.setattr(checkpointing, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(polls, "time", SimpleNamespace(monotonic=lambda: now))
     now = 10
-    of_run = checkpointing.Polls(SingleProcessTransport(), 7, light=light)
+    of_run = polls.Polls(SingleProcessTransport(), 7, light=light)
     now = 12
-    assert of_run.ask(7 + 2 * per_second, is_due=False) == checkpointing.Answer(rounds=rounds)
+    assert of_run.ask(7 + 2 * per_second, is_due=False) == polls.Answer(rounds=rounds)

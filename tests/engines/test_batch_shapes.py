@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from gossipsim.engines.base import UNFIT_BATCH
-from gossipsim.engines.supervisor import MIN_PREVIEW, BatchShapeCheck
+from gossipsim.engines.batch_shapes import MIN_PREVIEW, BatchShapeCheck
 
 # A meeting covers its own step and a preview of the next steps. Each preview is twice as long as the one before.
 SECOND_MEETING = 1 + MIN_PREVIEW

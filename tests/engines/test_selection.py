@@ -9,8 +9,8 @@ from torch import nn
 from gossipsim.engines import selection
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.plans import CANDIDATES, Candidate, Plan
+from gossipsim.engines.refusals import Refusal
 from gossipsim.engines.selection import check_requested_engine, is_compiled_by_auto
-from gossipsim.engines.support import Refusal
 from gossipsim.nodes import NodeConfig, Nodes
 from gossipsim.world import World
 from tests.engines.tasks import Softmax

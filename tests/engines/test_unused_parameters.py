@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from gossipsim import testing
-from gossipsim.engines.support import Unstackable
+from gossipsim.engines.refusals import Unstackable
 from gossipsim.experiments.builder.parts import Parts
 from gossipsim.nodes import Nodes
 from gossipsim.spec.config import plan

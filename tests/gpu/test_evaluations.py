@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from gossipsim.engines.layout import find_unequal
+from gossipsim.engines.outside_row import find_unequal
 from gossipsim.trainers.record_writer import RecordWriter
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from gossipsim import network
+from gossipsim.network.edge_limit import estimate_edges
 from gossipsim.network.forms import count_fixed_nodes
-from gossipsim.network.generators import estimate_edges
 from gossipsim.network.network import check_growth
 
 

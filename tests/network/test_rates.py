@@ -18,7 +18,8 @@ from gossipsim.network import (
     contraction,
     exact_after,
 )
-from gossipsim.network.spectrum import effective_neighbours, mixing_time, spectrum
+from gossipsim.network.mixing_speed import effective_neighbours, mixing_time
+from gossipsim.network.spectrum import spectrum
 
 GRAPHS = {name: network.resolve(name)(16) for name in ("ring", "path", "star", "torus", "hypercube", "expander")}
 DECAYS = [0.0, 0.5, 0.9, 0.999, 1 - 1e-9]

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from gossipsim import network
 from gossipsim.cli import app
 from gossipsim.network import MetropolisHastings
-from gossipsim.network.spectrum import effective_neighbours, mixing_time
+from gossipsim.network.mixing_speed import effective_neighbours, mixing_time
 from gossipsim.results.report.figures.topology import format_caption
 from gossipsim.results.report.graphs import lay_out_graph
 
@@ -118,7 +118,7 @@ def test_plot_writes_an_image(arguments, wide, tmp_path):
 @pytest.mark.parametrize("is_counted", [True, False])
 def test_oversized_graph_reports_memory_error(monkeypatch, is_counted):
     if not is_counted:  # as with the user's own generator
-        monkeypatch.setattr("gossipsim.network.generators.estimate_edges", lambda *_: 0)
+        monkeypatch.setattr("gossipsim.network.edge_limit.estimate_edges", lambda *_: 0)
     monkeypatch.setattr("gossipsim.world.memory_budget.MAX_MEMORY_PERCENT", 1)
     outcome = call("complete", "-n", 7000)
     assert outcome.exit_code == 2

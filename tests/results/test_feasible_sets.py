@@ -11,7 +11,7 @@ import gossipsim as gs
 from gossipsim.nodes.oracles import Oracles
 from gossipsim.optim.constraints import L1, L2, Box, KSparsePolytope, Linf, SpectralBall
 from gossipsim.results.run_metrics import resolve_metric
-from gossipsim.trainers.result_writer import describe_sets
+from gossipsim.trainers.set_summary import describe_sets
 from tests.helpers import config, spec
 from tests.results.in_memory import make_run
 

@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn.functional import mse_loss
 
 import gossipsim as gs
-from gossipsim.engines.finiteness import BlowUpGuard
+from gossipsim.engines.blow_up import BlowUpGuard
 from gossipsim.world import PeerLost
 
 

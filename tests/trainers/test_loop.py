@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from gossipsim.strategies import Strategy
-from gossipsim.trainers import checkpointing
+from gossipsim.trainers import polls
 from tests.helpers import SGD, spec, with_params
 from tests.trainers.runs import fit
 
@@ -143,7 +143,7 @@ def test_an_interrupted_run_resumes_with_the_state_of_its_callbacks(tmp_path, mo
     options = {"checkpoint_every": 50, "keep_best": True, "ema": 0.5, "eval_samples": 4, "callbacks": callbacks}
     whole = fit(tmp_path / "whole", options, strategy=LOCAL)
     with monkeypatch.context() as patch:
-        patch.setattr(checkpointing, "is_stop_requested", lambda: True)
+        patch.setattr(polls, "is_stop_requested", lambda: True)
         stopped = fit(tmp_path, options, strategy=LOCAL)
     assert stopped.status == "interrupted"
     assert {"stopping": True} in stopped.messages

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from gossipsim.engines.finiteness import BlowUpGuard
+from gossipsim.engines.blow_up import BlowUpGuard
 from gossipsim.nodes.step_clock import StepClock
 from gossipsim.trainers import Training, early_stopping
 from gossipsim.trainers.consensus import NonFiniteNode

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 
 from gossipsim.trainers import SupervisedTrainer, timing
-from gossipsim.trainers.background_records import MonitoringPlan
+from gossipsim.trainers.monitoring_plan import MonitoringPlan
+from gossipsim.trainers.real_traffic import RECORD_BYTES, RealTraffic
 from gossipsim.trainers.record_schedule import EvaluationCost
-from gossipsim.trainers.timing import RECORD_BYTES, RealTraffic
 from gossipsim.world import World
 from gossipsim.world.transport import Meter
 

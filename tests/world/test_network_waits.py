@@ -12,7 +12,7 @@ import pytest
 import torch
 
 import gossipsim as gs
-from gossipsim.trainers import checkpointing
+from gossipsim.trainers import polls
 from gossipsim.world import PeerLost, World, byte_transfer, group_transport
 from gossipsim.world.collectives import BackgroundExchange
 from gossipsim.world.receives_ahead import HEAD_BYTES, ReceivesAhead
@@ -58,8 +58,8 @@ def test_training_waits_for_its_exchanges_only(monkeypatch):
     real_round = gs.strategies.LocalThenGossip.round
     monkeypatch.setattr(gs.strategies.LocalThenGossip, "round", run_round)
     count_calls(group_transport._PendingTransfer, "wait", "waits")
-    monkeypatch.setattr(checkpointing, "MAX_POLL_ROUNDS", 1)
-    count_calls(checkpointing.Polls, "ask", "earlier polls")
+    monkeypatch.setattr(polls, "MAX_POLL_ROUNDS", 1)
+    count_calls(polls.Polls, "ask", "earlier polls")
     count_calls(BackgroundExchange, "wait", "earlier batches")
     train(2)
     first, second = (Counter(json.loads(path.read_text())) for path in Path().glob("counts_*"))
@@ -147,12 +147,12 @@ def test_late_divergence_reports_the_same_step(steps):
 
 def test_any_rank_can_stop_all_without_making_them_wait(monkeypatch):
     own = threading.local()
-    monkeypatch.setattr(checkpointing, "is_stop_requested", lambda: own.stops)
+    monkeypatch.setattr(polls, "is_stop_requested", lambda: own.stops)
     has_asked = threading.Event()
 
     def ask_twice(transport):
         own.stops = False
-        of_run = checkpointing.Polls(transport, 0, light=False)
+        of_run = polls.Polls(transport, 0, light=False)
         of_run.ask(0, is_due=False)
         own.stops = transport.rank == 2
         assert transport.rank == 0 or has_asked.wait(10)
@@ -165,11 +165,8 @@ def test_any_rank_can_stop_all_without_making_them_wait(monkeypatch):
 
 
 def test_request_in_the_first_round_is_answered_at_its_end(monkeypatch):
-    monkeypatch.setattr(checkpointing, "is_stop_requested", lambda: True)
-    assert (
-        on_gloo(2, lambda transport: checkpointing.Polls(transport, 0, light=False).ask(1, is_due=False).stops)
-        == [True] * 2
-    )
+    monkeypatch.setattr(polls, "is_stop_requested", lambda: True)
+    assert on_gloo(2, lambda transport: polls.Polls(transport, 0, light=False).ask(1, is_due=False).stops) == [True] * 2
 
 
 def test_message_leaves_before_its_receiver_asks():

@@ -99,7 +99,7 @@ def topology(
 def _describe_topology(name: str, n: int | None, weights: str | None, plot: Path | None) -> dict[str, Any]:
     """Properties of the graph, by default with 16 nodes if it has no fixed size. Draws it if `plot` is given."""
     from gossipsim.network import Network
-    from gossipsim.network.generators import check_edge_count
+    from gossipsim.network.edge_limit import check_edge_count
     from gossipsim.spec.build import build, build_callable
     from gossipsim.spec.kinds import NODE_COUNT_PARAMS
     from gossipsim.spec.locate import locate
@@ -129,7 +129,7 @@ def _describe_topology(name: str, n: int | None, weights: str | None, plot: Path
 def _measure_mixing_speed(network: Network) -> dict[str, Any]:
     """Measures of speed, for periodic networks with a doubly stochastic matrix and up to `_MAX_DENSE_NODES` nodes."""
     from gossipsim.network import exact_after
-    from gossipsim.network.spectrum import effective_neighbours, mixing_time
+    from gossipsim.network.mixing_speed import effective_neighbours, mixing_time
 
     if network.period is None or network.nodes > _MAX_DENSE_NODES or not network.certificate()["doubly_stochastic"]:
         return {}

@@ -7,6 +7,7 @@ It supports:
   tables.
 """
 
-from gossipsim.engines.closed.engine import ClosedFormEngine, Data, LinearKernel, LinearProblem, find_linear_kernel
+from gossipsim.engines.closed.engine import ClosedFormEngine
+from gossipsim.engines.closed.problem import Data, LinearKernel, LinearProblem, find_linear_kernel
 
 __all__ = ["ClosedFormEngine", "Data", "LinearKernel", "LinearProblem", "find_linear_kernel"]

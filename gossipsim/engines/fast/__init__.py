@@ -5,6 +5,7 @@ Small feed-forward networks become machine code:
     tracing    reads the layers from a model's `forward`, if its code does nothing else
     layers     record their forward and backward passes on a `tape`, as calls of `kernels`
     network    replays these calls for each node
+    losses     computes the loss of a batch, and its derivatives
     objectives the losses of many shards, for evaluations
     engine     connects them to the nodes, and appends the calls of the optimizer
 

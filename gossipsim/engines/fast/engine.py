@@ -25,6 +25,7 @@ from gossipsim.engines.finiteness import Cause, is_finite
 from gossipsim.engines.layout import aligned, allocate_padded, list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import AttachNodeId, Node
+from gossipsim.engines.refusals import UNEQUAL_BATCHES, Unstackable
 from gossipsim.engines.stacked.engine import (
     BLOCK_BYTES,
     UNEQUAL_MODELS,
@@ -34,7 +35,6 @@ from gossipsim.engines.stacked.engine import (
     describe_batch,
     split_into_blocks,
 )
-from gossipsim.engines.support import UNEQUAL_BATCHES, Unstackable
 from gossipsim.spec.introspection.structure import ModelWatch, describe_structure, describe_value
 from gossipsim.utils.progress import note_progress
 from gossipsim.utils.trees import Tree
@@ -249,8 +249,6 @@ class CompiledLoopEngine(LoopEngine):
                 self.separate_nodes("the nodes differ in their settings")
         super().load_state_dict(trees)
 
-    # Steps of nodes that share a model.
-
     def draw_batches(self, rows: Sequence[int]) -> None:
         context = self._context
         if context.augment.steps or not self._is_shared:
@@ -355,8 +353,6 @@ class CompiledLoopEngine(LoopEngine):
             p.grad = view
         with AttachNodeId(node.id):
             self._step_if_finite(k)
-
-    # Gradients of a single model.
 
     def _can_use_network(self, k: int, inputs: Tensor, targets: Tensor) -> bool:
         if self.name == "loop":

@@ -3,6 +3,14 @@
 A vector holds one feature of WIDTH samples. Weights are read from the node's row one number at a time, so they need no
 copy, and any number of channels fills the registers. Tables of offsets describe all shapes: each kernel is compiled
 once for all networks.
+
+The kernels come in this order: matrix products, copies, activations, pooling, normalization, losses, arithmetic,
+activations with settings or kinks, and softmax. These activations also write their derivatives. Three kinds of kernels
+work on groups of `size` entries, with j < size:
+
+    pooling         window k consists of the vectors at windows[k * size + j]
+    normalization   set k consists of the vectors at starts[k] + members[j]
+    softmax         sample s consists of the numbers at samples[s] + members[j]
 """
 
 from __future__ import annotations
@@ -31,6 +39,9 @@ ZERO, BIAS, OUTPUT = range(3)
 
 Matrix = tuple[Floats, ShortIntegers, ShortIntegers]
 """Numbers, the offsets of the rows, and those of the columns."""
+
+SATURATION = 0.99
+"""The probability above which rounding it to float32 changes 1 - p by more than 3e-6 of its value."""
 
 
 @native()
@@ -125,9 +136,6 @@ def sum_channels(pixels: int, channels: int, x: Floats, out: Floats) -> None:
             out[c] += total(sum_)
 
 
-# Copies
-
-
 @native()
 def copy_numbers(count: int, x: Floats, sources: ShortIntegers, out: Floats, targets: ShortIntegers) -> None:
     """Copies numbers. A negative source stands for zero."""
@@ -152,9 +160,6 @@ def transpose_squares(count: int, x: Floats, sources: ShortIntegers, out: Floats
         transpose(square)
         for i in range(WIDTH):
             store(out, targets[k * WIDTH + i], square[i])
-
-
-# Activations
 
 
 @native()
@@ -213,9 +218,6 @@ def gelu(count: int, x: Floats, out: Floats, derivatives: Floats) -> None:
         out[k], derivatives[k] = x[k] * gate, gate + x[k] * density
 
 
-# Pooling. Window k consists of the vectors at windows[k * size + j], for j < size.
-
-
 @native()
 def pool(count: int, size: int, windows: ShortIntegers, mean: int, x: Floats, out: Floats, winners: Floats) -> None:
     """The mean of each window, or its maximum and the first j that attains it."""
@@ -241,9 +243,6 @@ def unpool(
             offset, miss = windows[k * size + j], winner - broadcast(dx, j)
             share = slope * broadcast(dx, 1 / size) if mean else where_above(miss * miss, zero, zero, slope)
             store(dx, offset, load(dx, offset) + share if adds else share)
-
-
-# Normalization. Set k consists of the vectors at starts[k] + members[j], for j < size.
 
 
 @native()
@@ -303,9 +302,6 @@ def scale_channels(
             )
 
 
-# Losses
-
-
 @native(contracts=True)
 def loss_and_slopes(
     samples: int, classes: int, loss: int, scale: float, delta: float, outputs: Floats, targets: Floats, value: Floats
@@ -330,13 +326,6 @@ def add_penalty(count: int, l2: float, row: Floats, gradient: Floats, value: Flo
         gradient[k] += l2 * row[k]
 
 
-# Machine code for arithmetic, softmax, and activations with settings or kinks.
-
-
-SATURATION = 0.99
-"""The probability above which rounding it to float32 changes 1 - p by more than 3e-6 of its value."""
-
-
 @native()
 def scale_and_shift(count: int, factor: float, shift: float, x: Floats, out: Floats) -> None:
     """out = factor x + shift."""
@@ -349,9 +338,6 @@ def add_multiple(count: int, factor: float, x: Floats, y: Floats, out: Floats) -
     """out = x + factor y."""
     for k in range(0, count, WIDTH):
         store(out, k, load(x, k) + broadcast(x, factor) * load(y, k))
-
-
-# Activations, which also write their derivatives.
 
 
 @native()
@@ -399,9 +385,6 @@ def round_saturated_slopes(count: int, probabilities: Floats, derivatives: Float
     for k in range(count):
         if probabilities[k] > SATURATION:
             derivatives[k] = probabilities[k] * (1 - probabilities[k])
-
-
-# Softmax. Sample s consists of the numbers at samples[s] + members[j], for j < size.
 
 
 @native(contracts=True)

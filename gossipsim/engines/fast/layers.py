@@ -289,9 +289,6 @@ WEIGHTED_LAYERS = Linear, Convolution, Affine
 """The layers with parameters."""
 
 
-# Arithmetic with numbers and between the outputs of two layers, and softmax.
-
-
 @dataclass(frozen=True)
 class Scaling:
     """factor x + shift."""

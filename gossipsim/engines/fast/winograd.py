@@ -7,6 +7,9 @@ An image is cut into tiles y of 4 x 4 outputs, which depend on 6 x 6 inputs x. F
 with * entry by entry. The sum over the channels is one matrix product for each of the 36 entries. A and G evaluate
 polynomials at six points, and B interpolates. The gradient of the input is a convolution with the flipped weights.
 
+In the kernels, a vector holds adjacent channels, and `entries` has 36 matrices (tiles, channels), `step` numbers apart.
+The functions `_times_...` multiply one row or column of a tile in place: the vectors v[0], v[s], v[2 s], ...
+
 Source: Lavin and Gray, "Fast Algorithms for Convolutional Neural Networks", CVPR 2016.
 """
 
@@ -148,9 +151,6 @@ def _list_tile_pixels(images: int, height: int, width: int) -> Offsets:
     return np.lib.stride_tricks.sliding_window_view(padded, (1, 6, 6))[:, ::4, ::4].reshape(-1, 6, 6)
 
 
-# The kernels. A vector holds adjacent channels. `entries` has 36 matrices (tiles, channels), `step` numbers apart.
-
-
 @native()
 def transform_inputs(tiles: int, channels: int, x: Floats, pixels: ShortIntegers, entries: Floats, step: int) -> None:
     """B' x B for each tile."""
@@ -202,9 +202,6 @@ def restore_outputs(tiles: int, channels: int, y: Floats, pixels: ShortIntegers,
 def _read_row(x: Floats, pixels: ShortIntegers, count: int, row: Any) -> None:
     for j in range(count):
         row[j] = load(x, pixels[j]) if pixels[j] >= 0 else broadcast(x, 0)
-
-
-# Products with one row or column of a tile, in place: the vectors v[0], v[s], v[2 s], ...
 
 
 def _times_b_transposed(like: Floats, v: Any, s: int) -> None:

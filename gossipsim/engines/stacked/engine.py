@@ -29,13 +29,14 @@ from gossipsim.data.sources import LoaderBatches
 from gossipsim.engines.base import Engine, EngineContext, PassState, fill_learning_rates
 from gossipsim.engines.decay import add_decay, list_sgd_groups
 from gossipsim.engines.finiteness import Cause, find_non_finite, is_finite, mask_non_finite, needs_finite_gradients
-from gossipsim.engines.layout import aligned, allocate_padded, list_trainable_parameters, restore_buffers
+from gossipsim.engines.layout import aligned, allocate_padded, list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import Node
 from gossipsim.engines.optimizer_state import optimizer_to_tree, restore_optimizer, restore_scheduler, scheduler_to_tree
+from gossipsim.engines.outside_row import restore_buffers
 from gossipsim.engines.queries import Query
+from gossipsim.engines.refusals import UNEQUAL_BATCHES, Unstackable
 from gossipsim.engines.stacked.tensor import NodeStreamContext, Stacked, draw_per_node, unwrap_stacked
-from gossipsim.engines.support import UNEQUAL_BATCHES, Unstackable
 from gossipsim.optim.stacking import stack_parameters
 from gossipsim.spec.introspection.structure import describe_structure, describe_value
 from gossipsim.spec.objects.optimizers import list_parameters

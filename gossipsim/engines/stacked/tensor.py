@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from gossipsim.engines.support import Unstackable
+from gossipsim.engines.refusals import Unstackable
 from gossipsim.utils.torch_private import disable_subclass_dispatch, pytree
 
 NodeStreamContext = Callable[[int], AbstractContextManager[object]]

@@ -19,7 +19,7 @@ from gossipsim.spec.config.trainer_options import WORK_COUNTERS
 from gossipsim.spec.formulas import find_variables
 from gossipsim.trainers.algorithm.checks import check_algorithm
 from gossipsim.trainers.algorithm.rules import find_refusals
-from gossipsim.trainers.options import Budget, Costs, RehearsedLength
+from gossipsim.trainers.budget import Budget, Costs, RehearsedLength
 from gossipsim.utils.spelling import spell_setting
 
 PATH = "trainer.params.budget"

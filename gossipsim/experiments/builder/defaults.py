@@ -30,8 +30,9 @@ from gossipsim.strategies.round_lengths import steps_after_rounds, steps_per_rou
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.algorithm import Algorithm
 from gossipsim.trainers.algorithm.buffer_averaging import BY_DEFAULT
-from gossipsim.trainers.algorithm.checks import VARIANT_WARNING, misses_optimum, recommend_for_lmo
+from gossipsim.trainers.algorithm.checks import VARIANT_WARNING, misses_optimum
 from gossipsim.trainers.algorithm.global_draws import is_built_in
+from gossipsim.trainers.algorithm.recommendations import recommend_for_lmo
 from gossipsim.trainers.record_schedule import choose_round_interval
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.spelling import spell_entry

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from gossipsim.engines.layout import have_same_values
+from gossipsim.engines.outside_row import have_same_values
 from gossipsim.experiments.builder.initial_weights import list_unexportable
 from gossipsim.experiments.builder.tasks import load_task
 from gossipsim.experiments.builder.trained import (

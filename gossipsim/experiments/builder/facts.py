@@ -16,8 +16,8 @@ from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.algorithm import Algorithm
 from gossipsim.trainers.algorithm.optimizers import OptimizerFacts
 from gossipsim.trainers.algorithm.rules import Setting
+from gossipsim.trainers.budget import Budget
 from gossipsim.trainers.components import SampleSets, TrainerConfig
-from gossipsim.trainers.options import Budget
 
 
 @dataclass(frozen=True)

@@ -28,7 +28,7 @@ from gossipsim.strategies.round_lengths import steps_per_round
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.algorithm import Algorithm
 from gossipsim.trainers.algorithm.link_checks import claims_server, may_have_server
-from gossipsim.trainers.background_records import MonitoringPlan
+from gossipsim.trainers.monitoring_plan import MonitoringPlan
 from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.utils.signatures import get_signature
 from gossipsim.world.collectives import blocks

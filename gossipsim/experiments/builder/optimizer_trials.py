@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from torch import nn
 from torch.optim import Optimizer
 
-from gossipsim.engines.layout import have_same_values
+from gossipsim.engines.outside_row import have_same_values
 from gossipsim.spec.config import ConfigError
 from gossipsim.spec.config.origins import config_error
 from gossipsim.spec.given import is_instance

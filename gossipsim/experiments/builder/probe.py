@@ -61,7 +61,7 @@ from gossipsim.experiments.builder.used_settings import list_settings, list_shar
 from gossipsim.experiments.builder.warnings import MAX_SPECTRUM_NODES
 from gossipsim.models.variable import NodeVariable
 from gossipsim.network import Network
-from gossipsim.network.generators import check_edge_count
+from gossipsim.network.edge_limit import check_edge_count
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes.buffers import read_persistent_buffers
 from gossipsim.nodes.personal import Personal, select_personal

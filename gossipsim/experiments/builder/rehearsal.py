@@ -37,9 +37,9 @@ from gossipsim.trainers.algorithm import Algorithm
 from gossipsim.trainers.algorithm.buffer_averaging import CannotAverageBuffers
 from gossipsim.trainers.algorithm.building import build_strategy
 from gossipsim.trainers.algorithm.rounds import RoundRunner
+from gossipsim.trainers.budget import Costs, read_costs
 from gossipsim.trainers.components import get_schedule_unit
 from gossipsim.trainers.merging import COLLECTIVE
-from gossipsim.trainers.options import Costs, read_costs
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.text import format_error_line
 from gossipsim.utils.trials import trial_mode

@@ -18,8 +18,8 @@ from gossipsim.data.splits import Split
 from gossipsim.engines.base import try_forward_pass
 from gossipsim.engines.node import MORE_SAMPLES_HINT, needs_more_samples
 from gossipsim.engines.read_ahead import allow_children
+from gossipsim.engines.refusals import format_refusal
 from gossipsim.engines.selection import check_requested_engine
-from gossipsim.engines.support import format_refusal
 from gossipsim.experiments.builder.build import CELL
 from gossipsim.experiments.builder.cache import cached, select_specs
 from gossipsim.experiments.builder.facts import Facts, RunObjects, read_samples

@@ -13,8 +13,9 @@ import numpy as np
 import torch
 from torch import nn
 
-from gossipsim.engines.layout import RowLayout, restore_buffers
+from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import FrozenBase, restore_attributes
+from gossipsim.engines.outside_row import restore_buffers
 from gossipsim.experiments.builder.cache import clear_caches
 from gossipsim.experiments.builder.clients import find_node
 from gossipsim.experiments.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer

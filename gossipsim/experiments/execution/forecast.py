@@ -13,7 +13,7 @@ from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes.step_clock import OutOfSteps
 from gossipsim.strategies.round_lengths import rounds_of_run
 from gossipsim.trainers.algorithm import Algorithm
-from gossipsim.trainers.options import Costs, read_costs
+from gossipsim.trainers.budget import Costs, read_costs
 
 ROUNDS_AT_A_TIME = 12
 """Extrapolations use a multiple of this: whole periods of the usual graphs and numbers of fragments."""

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gossipsim.engines.layout import make_writable
 from gossipsim.engines.optimizer_state import optimizer_to_tree, restore_optimizer
+from gossipsim.engines.outside_row import make_writable
 from gossipsim.integrations.own_loop.optimizers import list_members
 from gossipsim.integrations.own_loop.parameters import get_local
 from gossipsim.trainers.buffers import fill_with_mean

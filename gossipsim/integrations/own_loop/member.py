@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossipsim.engines.layout import restore_buffers
 from gossipsim.engines.optimizer_state import optimizer_to_tree
+from gossipsim.engines.outside_row import restore_buffers
 from gossipsim.integrations.own_loop.copying import copy_model, copy_optimizer, hide_optimizer_state, load_optimizer
 from gossipsim.integrations.own_loop.elastic_team import ElasticTeam, JobFinished, StoreLost
 from gossipsim.integrations.own_loop.engine import UserStep

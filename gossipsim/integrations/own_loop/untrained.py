@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossipsim.engines.layout import restore_buffers
+from gossipsim.engines.outside_row import restore_buffers
 from gossipsim.integrations.own_loop.copying import average_tensors, find_unequal_shapes
 from gossipsim.integrations.own_loop.parameters import UserParameters, get_local, is_sharded
 from gossipsim.integrations.own_loop.trace import hash_row

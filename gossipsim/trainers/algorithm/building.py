@@ -1,4 +1,7 @@
-"""Builds an :class:`Algorithm` from the sections "strategy" and "network" of a run."""
+"""Builds an :class:`Algorithm` from the sections "strategy" and "network" of a run.
+
+Their specs can have formulas of the number of rounds, such as "=1-round/rounds"; see :func:`substitute_rounds`.
+"""
 
 from __future__ import annotations
 
@@ -194,9 +197,6 @@ def _build_compressor(network_spec: Spec) -> Compressor | None:
         if not isinstance(compressor, Compressor):
             raise ValueError(f"{spec['class']} gave a {type(compressor).__name__}; use gossipsim.compression.TopK, ...")
         return compressor
-
-
-# Formulas of the number of rounds, such as "=1-round/rounds".
 
 
 def has_round_formulas(strategy_spec: Spec, network_spec: Spec, cell: Mapping[str, Any]) -> bool:

@@ -3,50 +3,27 @@
 from __future__ import annotations
 
 import copy
-from collections import Counter
 from collections.abc import Iterator, Set
 from dataclasses import replace
-from typing import NamedTuple
 
-import numpy as np
 from torch import nn
 
-from gossipsim.mixing.robust import Tolerance
-from gossipsim.network import ALittleIsEnough, Dissensus
-from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import RowOptimizer
 from gossipsim.spec.config import ConfigError, Issue
 from gossipsim.spec.config.origins import BuildErrors, abbreviate_names, config_errors_at
 from gossipsim.spec.formulas import eval_fraction
-from gossipsim.strategies import (
-    ADPSGD,
-    CHOCO,
-    KGT,
-    SCAFFOLD,
-    AllReduce,
-    Claims,
-    DecentLaM,
-    DeFW,
-    DeMuon,
-    DmSGD,
-    GradientTracking,
-    MoTEF,
-    PushDIGing,
-    PushSum,
-    QGDSGDm,
-)
+from gossipsim.strategies import CHOCO, DecentLaM, DmSGD, MoTEF, QGDSGDm
 from gossipsim.strategies.error_feedback import default_gamma, require_contraction, require_gamma
-from gossipsim.strategies.fedavg import count_clients
 from gossipsim.strategies.named import COMPANIONS
 from gossipsim.strategies.round_lengths import rounds_within
-from gossipsim.strategies.strategy import claims_of
 from gossipsim.trainers.algorithm.algorithm import Algorithm
+from gossipsim.trainers.algorithm.attack_warnings import warn_attacks_and_defenses
 from gossipsim.trainers.algorithm.building import network_errors, to_network_issue
 from gossipsim.trainers.algorithm.feasibility import COARSE_PARAMETERS, WRONG_ORACLE
 from gossipsim.trainers.algorithm.link_checks import check_links, warn_server_links
 from gossipsim.trainers.algorithm.optimizers import OptimizerFacts
-from gossipsim.trainers.algorithm.rules import RULES, Setting, Unless, list_network_settings
-from gossipsim.utils.named_warnings import WarningText
+from gossipsim.trainers.algorithm.recommendations import recommend_for_directed_graph, recommend_for_lmo
+from gossipsim.trainers.algorithm.rules import Setting
 
 VARIANT_WARNING = "variant of a published method"
 """The kind of the warning about a strategy without the optimizer or graph of its paper."""
@@ -164,9 +141,6 @@ def try_outer_optimizer(algorithm: Algorithm, model: nn.Module) -> None:
     if outer is not None and not callable(outer):
         with config_errors_at("strategy"):
             RowOptimizer(copy.deepcopy(model), outer.make)
-
-
-# Warnings
 
 
 def warn_network(algorithm: Algorithm) -> list[Issue]:
@@ -370,148 +344,3 @@ def warn_no_exchange(algorithm: Algorithm) -> list[Issue]:
         f"the first round of {algorithm.name} outlasts the {steps} steps of the run, so nodes average only at its end"
     )
     return [Issue.at("strategy", text, name="missing-exchange")]
-
-
-# Chooses the strategy that a warning recommends, from the claims of the candidates and the settings of the run.
-
-
-def recommend_for_lmo(algorithm: Algorithm, optimizer: OptimizerFacts, settings: Set[Setting]) -> str | None:
-    """The path of a strategy that is exact with normalized steps, and keeps the run's local steps and settings."""
-    has_local_steps = getattr(algorithm.strategy, "local_steps", 1) != 1
-    candidates = [KGT, SCAFFOLD] if has_local_steps else [DeFW, DeMuon, GradientTracking, SCAFFOLD, AllReduce]
-    for candidate in candidates:
-        path = f"gossipsim.strategies.{candidate.__name__}"
-        claims = claims_of(candidate())
-        fits_optimizer = path not in COMPANIONS or COMPANIONS[path][1] in optimizer.path
-        if claims.exact_lmo and fits_optimizer and _can_replace(claims, algorithm, settings):
-            return path
-    return None
-
-
-def recommend_for_directed_graph(algorithm: Algorithm) -> str | None:
-    """The path of a push-sum strategy that supports the run's links. It is exact if the run's strategy is."""
-    candidate = PushDIGing if algorithm.claims.exact else PushSum
-    if not _supports_settings(claims_of(candidate()), list_network_settings(algorithm)):
-        return None
-    return f"gossipsim.strategies.{candidate.__name__}"
-
-
-def _can_replace(claims: Claims, algorithm: Algorithm, settings: Set[Setting]) -> bool:
-    """Whether a strategy with these claims runs on the same network with the same settings."""
-    if (claims.over == "graph") != algorithm.uses_graph:
-        return False
-    if algorithm.uses_graph and algorithm.network.problems(claims.needs - {"reliable"})[0]:
-        return False
-    return _supports_settings(claims, settings)
-
-
-def _supports_settings(claims: Claims, settings: Set[Setting]) -> bool:
-    refusals = [rule for rule in RULES if rule.is_fatal and isinstance(rule.cause, Unless)]
-    return not any(rule.applies(settings, claims) for rule in refusals)
-
-
-# Warnings if an attack is void, or a defense too weak.
-
-
-MAX_EXAMINED_ROUNDS = 64
-"""Rounds of a changing graph that are examined, evenly spaced."""
-
-
-class Senders(NamedTuple):
-    """The numbers of rows that an honest node, including its own, or a server combines in an exchange."""
-
-    rows: int
-    forged: int
-
-
-def warn_attacks_and_defenses(algorithm: Algorithm) -> Iterator[Issue]:
-    """Attacks without an effect, and defenses with too few rows or too many attackers."""
-    tolerance = getattr(algorithm.strategy, "attack_tolerance", None)
-    is_attackable = algorithm.nodes > 1 and algorithm.claims.over not in ("complete", "none")
-    if not is_attackable or (algorithm.byzantine is None and tolerance is None):
-        return
-    senders = _count_senders(algorithm)
-    if algorithm.byzantine is not None:
-        yield from (Issue.at("network.byzantine.attack", text) for text in _warn_void_attack(algorithm, senders))
-    if tolerance is not None and senders:
-        yield from (Issue.at("strategy", text) for text in _warn_weak_defense(algorithm, tolerance, senders))
-
-
-def _count_senders(algorithm: Algorithm) -> Counter[Senders]:
-    """How often each kind of neighborhood occurs. For a server: its round with the most attackers."""
-    honest = np.ones(algorithm.nodes, dtype=bool) if algorithm.byzantine is None else algorithm.byzantine.honest
-    if algorithm.claims.over == "server":
-        clients = count_clients(algorithm.nodes, getattr(algorithm.strategy, "participation", 1.0))
-        return Counter([Senders(clients, min(clients, int((~honest).sum())))])
-    senders: Counter[Senders] = Counter()
-    rounds = algorithm.network.period or MAX_EXAMINED_ROUNDS
-    if isinstance(algorithm.network, ScheduledNetwork):  # it can be undefined after the last round
-        rounds = algorithm.rounds or 1
-    for W in map(algorithm.network.matrix, range(0, rounds, -(-rounds // MAX_EXAMINED_ROUNDS))):
-        rows, forged = np.diff(W.indptr), np.diff(np.append(0, np.cumsum(~honest[W.indices]))[W.indptr])
-        receives = honest & ((rows > 1) | (forged > 0))
-        if isinstance(algorithm.strategy, ADPSGD):  # a node averages with one neighbor at a time
-            rows = np.minimum(rows, 2)
-            forged = np.minimum(forged, 1)
-        senders.update(map(Senders, rows[receives].tolist(), forged[receives].tolist()))
-    return senders
-
-
-def _warn_void_attack(algorithm: Algorithm, senders: Counter[Senders]) -> Iterator[str]:
-    assert algorithm.byzantine is not None
-    attacked = {kind: count for kind, count in senders.items() if kind.forged}
-    if not attacked:
-        yield WarningText(
-            "weak-attack", "the attack has no effect: no honest node receives a message from a Byzantine node"
-        )
-    void: Counter[str] = Counter()
-    for kind, count in attacked.items():
-        if reason := _explain_void_attack(algorithm, kind):
-            void[reason] += count
-    for reason, count in void.items():
-        share = count / sum(attacked.values())
-        yield WarningText(
-            "weak-attack",
-            f"the attack has no effect{'' if share == 1 else f' on {share:.0%} of its receivers'}: {reason}",
-        )
-
-
-def _explain_void_attack(algorithm: Algorithm, senders: Senders) -> str | None:
-    """Why a built-in attack cannot mislead a receiver with these senders; None if it can."""
-    assert algorithm.byzantine is not None
-    attack = algorithm.byzantine.attack
-    at_server = algorithm.claims.over == "server"
-    needs_spread = isinstance(attack, ALittleIsEnough) or (isinstance(attack, Dissensus) and not at_server)
-    if needs_spread and senders.rows - senders.forged < 2:
-        remedy = "more clients" if at_server else "a denser graph"
-        if isinstance(algorithm.strategy, ADPSGD):
-            remedy = "a strategy that does not average in pairs"
-        return f"it needs two honest rows, and otherwise sends the receiver its own row; use sign_flip, or {remedy}"
-    if isinstance(attack, ALittleIsEnough):
-        z = attack.choose_z(*senders)
-        if z == 0 or (z < 0 and attack.z is None):
-            return (
-                f"z is {z:.2g} for {senders.forged} forged rows of {senders.rows}, so it sends about the honest mean; "
-                "set z, for example to 1.5"
-            )
-    return None
-
-
-def _warn_weak_defense(algorithm: Algorithm, tolerance: Tolerance, senders: Counter[Senders]) -> Iterator[str]:
-    name, at_server = algorithm.name, algorithm.claims.over == "server"
-    receiver = "the server" if at_server else "a node"
-    if (rows := min(kind.rows for kind in senders)) < tolerance.min_rows:
-        assumed = "" if tolerance.attackers is None else f" with tolerated = {tolerance.attackers}"
-        remedy = "use more clients per round" if at_server else "use a denser graph"
-        yield WarningText(
-            "weak-defense",
-            f"{name}{assumed} needs at least {tolerance.min_rows} rows, but {receiver} combines only {rows}"
-            f"{'' if at_server else ', including its own'}; {remedy}",
-        )
-    worst = max(senders, key=lambda kind: kind.forged - tolerance.count_tolerated(kind.rows))
-    if worst.forged > (tolerated := tolerance.count_tolerated(worst.rows)):
-        yield WarningText(
-            "weak-defense",
-            f"{name} tolerates {tolerated} Byzantine rows of {worst.rows}, but {receiver} can receive "
-            f"{worst.forged}{'' if tolerance.attackers is None else '; raise tolerated'}",
-        )

@@ -12,17 +12,19 @@ import torch
 
 from gossipsim.compression import Compressor
 from gossipsim.mixing import Mix
-from gossipsim.mixing.messages import Compression, row_bytes
+from gossipsim.mixing.messages import row_bytes
 from gossipsim.mixing.state import OTHER_UPLOAD
 from gossipsim.network import Byzantine, Links, Network
-from gossipsim.nodes import Node, Nodes
-from gossipsim.nodes.personal import Personal, SharedNodes
+from gossipsim.nodes import Nodes
+from gossipsim.nodes.personal import Personal
 from gossipsim.nodes.rows_mark import RowsMark
 from gossipsim.strategies.server_buffers import ServerBuffers
 from gossipsim.strategies.strategy import Strategy, claims_of
 from gossipsim.trainers.algorithm.attributes import PartState
 from gossipsim.trainers.algorithm.buffer_averaging import BufferAveraging
 from gossipsim.trainers.algorithm.global_draws import GlobalDraws, describe_global_draws
+from gossipsim.trainers.algorithm.personalized import Personalized
+from gossipsim.trainers.algorithm.state_gossip import mix_optimizer_state
 from gossipsim.utils.named_warnings import WarningText
 
 UNCOUNTED_MEAN = "uncounted mean"
@@ -256,95 +258,3 @@ class RoundRunner:
                 )
             )
         return warnings
-
-
-# Gossip of the state of the nodes' optimizers, for `optimizer_state="mixed"`.
-
-
-SECOND_MOMENTS = frozenset({"exp_avg_sq", "max_exp_avg_sq", "exp_inf", "square_avg", "acc_delta", "sum", "variance"})
-"""Names of optimizer state that must not be negative."""
-
-
-def mix_optimizer_state(nodes: Nodes, mix: Mix) -> None:
-    """S <- W S for all optimizer state with the shape of a parameter, such as momentum and second moments.
-
-    Each entry of the state costs as many bytes as a row of parameters. With one node, nothing changes.
-
-    Source: Yu, Jin and Yang, "On the Linear Speedup Analysis of Communication Efficient Momentum SGD for Distributed
-    Non-Convex Optimization", ICML 2019; Gao and Huang, arXiv 2010.11166.
-    """
-    states = [_collect_shaped_state(node) for node in nodes]
-
-    # All processes must exchange the entries in the same order.
-    for name in sorted({name for state in states for name in state}):
-        entries_by_node = [state.get(name, []) for state in states]
-        S = torch.stack([torch.cat([entry.reshape(-1) for entry in entries]) for entries in entries_by_node])
-        mixed = mix(S)
-
-        # Compressed gossip is not a convex combination. If it makes a second moment negative, the node keeps its own.
-        if name in SECOND_MOMENTS:
-            mixed = torch.where((mixed < 0) & (S >= 0), S, mixed)
-
-        for entries, row in zip(entries_by_node, mixed, strict=True):
-            pieces = row.split([entry.numel() for entry in entries])
-            for entry, piece in zip(entries, pieces, strict=True):
-                entry.copy_(piece.view(entry.shape))
-
-
-def _collect_shaped_state(node: Node) -> dict[str, list[torch.Tensor]]:
-    """The optimizer state that has the shape and type of its parameter: by name, in the order of the parameters."""
-    state: dict[str, list[torch.Tensor]] = {}
-    for p in node.parameters:
-        for name, value in node.optimizer.state.get(p, {}).items():
-            if isinstance(value, torch.Tensor) and value.shape == p.shape and value.dtype == p.dtype:
-                state.setdefault(name, []).append(value)
-    return state
-
-
-# Runs any strategy on the shared parameters only; see `gossipsim.nodes.personal`.
-
-
-class Personalized:
-    """The rounds of a strategy that does not see the personal parameters and buffers.
-
-    Attributes:
-        strategy: The strategy, which keeps its own state.
-    """
-
-    def __init__(self, strategy: Strategy, personal: Personal) -> None:
-        self.strategy = strategy
-        self.claims = claims_of(strategy)
-        self._personal = personal
-        self._shared: SharedNodes | None = None  # None if only buffers are personal
-        self._first_step: int | None = None
-
-    def init(self, nodes: Nodes, mix: Mix) -> None:
-        if self._personal.buffers:
-            nodes.shared_buffers = [name for name in nodes.shared_buffers if name not in self._personal.buffers]
-        if not self._personal.parameters:
-            self.strategy.init(nodes, mix)
-            return
-        self._shared = SharedNodes(nodes, self._personal)
-        mix.server_buffers = ServerBuffers(self._shared)
-        mix.model_bytes = row_bytes(self._shared.X)
-        mix.defers = False  # a deferred update would not reach the models
-        if isinstance(mix.compress, Compression):
-            mix.compress = self._shared.make_compression(mix.compress.compressor)
-        self.strategy.init(self._shared, mix)
-        self._shared.write_rows()
-
-    def round(self, nodes: Nodes, mix: Mix) -> None:
-        """Raises ValueError if the strategy takes its steps without the optimizer."""
-        if self._shared is None:
-            self.strategy.round(nodes, mix)
-            return
-        if self._first_step is None:
-            self._first_step = nodes.step
-        if nodes.step > self._first_step and not nodes.has_applied:
-            raise ValueError(
-                f"personal: {type(self.strategy).__name__} takes steps without nodes.apply, so nothing trains the "
-                "personal parameters; remove personal, or step with nodes.apply(G)"
-            )
-        self._shared.read_rows()
-        self.strategy.round(self._shared, mix)
-        self._shared.write_rows()

@@ -5,6 +5,9 @@ either with another setting or unless the strategy claims to support it. docs/re
 
 Engines declare what they support in :mod:`gossipsim.engines.support`, and :meth:`~gossipsim.network.Network.problems`
 checks the graph against a strategy's `needs`.
+
+The last functions list the settings that a run uses. Those that need its data are in
+:mod:`gossipsim.experiments.builder.used_settings`.
 """
 
 from __future__ import annotations
@@ -19,6 +22,15 @@ from gossipsim.trainers.algorithm.algorithm import Algorithm
 from gossipsim.trainers.algorithm.optimizers import OptimizerFacts
 from gossipsim.utils.named_warnings import explain_no_effect
 from gossipsim.utils.spelling import spell_setting
+
+_INVALID_EPSILON = "epsilon would be invalid, because "
+_NEEDS_SAMPLES = "it needs samples (input, target) of one shape, which are held as tensors"
+_NEEDS_FIXED_INPUTS = "it changes fixed inputs, but batches are read from the data set; use per_node instead"
+_INCOMPARABLE = (
+    "eval_samples makes the last evaluation incomparable for patience and keep_best; "
+    "give eval_samples and last_eval_samples the same value, or remove them"
+)
+_NOT_ON_GRAPH = "{strategy} does not exchange over the graph"
 
 
 class Setting(NamedTuple):
@@ -117,16 +129,7 @@ BATCH_SIZE = Setting("another `batch_size`", "trainer.params.batch_size")
 OWN_LOADERS = Setting("DataLoaders that define their batches", "task")
 WATCH = Setting("`watch`", "trainer.params.watch")
 NO_WATCHER = Setting("no `patience`, `keep_best` or `ReduceLROnPlateau`", "trainer.params")
-
-_INVALID_EPSILON = "epsilon would be invalid, because "
-_NEEDS_SAMPLES = "it needs samples (input, target) of one shape, which are held as tensors"
-_NEEDS_FIXED_INPUTS = "it changes fixed inputs, but batches are read from the data set; use per_node instead"
-_INCOMPARABLE = (
-    "eval_samples makes the last evaluation incomparable for patience and keep_best; "
-    "give eval_samples and last_eval_samples the same value, or remove them"
-)
 _ON_GRAPH = Unless('`over` is "graph"', lambda claims: claims.over == "graph")
-_NOT_ON_GRAPH = "{strategy} does not exchange over the graph"
 
 RULES = (
     # Refused together
@@ -354,9 +357,6 @@ def _name_parts(algorithm: Algorithm | None, optimizer: OptimizerFacts | None) -
         names |= {"optimizer": optimizer.path, "active_set": optimizer.active_set}
         names["options"] = ", ".join(optimizer.options)
     return names
-
-
-# The settings of a run. Those that need its data are in :mod:`gossipsim.experiments.builder.checks`.
 
 
 def select_settings(is_used: dict[Setting, object]) -> frozenset[Setting]:

@@ -10,8 +10,8 @@ from torch import nn
 from torch.nn import functional
 
 from gossipsim.engines.layout import aligned, allocate_padded, is_aligned
+from gossipsim.engines.refusals import Unstackable
 from gossipsim.engines.stacked.tensor import Stacked, unwrap_stacked
-from gossipsim.engines.support import Unstackable
 from gossipsim.models import CNN, ResNet20
 from tests.engines.custom_code import Apply, ClippedWeights, add_noise, change_alias, change_view
 from tests.engines.small import build_nodes, copy_states, mlp

@@ -15,7 +15,7 @@ from torch import nn
 import gossipsim as gs
 from gossipsim.experiments.execution import layout, local, long_runs, parallel_calls
 from gossipsim.experiments.execution.parallel_calls import Allowance
-from gossipsim.trainers import checkpointing
+from gossipsim.trainers import polls
 from gossipsim.utils import limits
 from gossipsim.world.launcher import Ranks
 
@@ -75,7 +75,7 @@ def parts(monkeypatch):
     monkeypatch.setattr(sys, "gettrace", lambda: None)
     monkeypatch.setattr(parallel_calls, "count_cores", lambda: 2)
     monkeypatch.setattr(limits.CoreUsage, "count_available", lambda _: 2)
-    monkeypatch.setattr(checkpointing, "MAX_POLL_ROUNDS", 2)
+    monkeypatch.setattr(polls, "MAX_POLL_ROUNDS", 2)
     for name in ("WATCH_SECONDS", "SAMPLE_SECONDS", "RANK_STEP_SECONDS"):
         monkeypatch.setattr(long_runs, name, 1e-9)
     monkeypatch.setattr(long_runs, "MIN_REMAINING_SECONDS", -1000)

@@ -76,7 +76,7 @@ def test_warnings_have_short_class_names_except_in_code():
 
 @pytest.mark.slow
 def test_note_on_monitoring_is_printed_once_per_command(place, monkeypatch):
-    monkeypatch.setattr("gossipsim.trainers.timing.RealTraffic.advise", lambda *_: "monitoring has caused much")
+    monkeypatch.setattr("gossipsim.trainers.real_traffic.RealTraffic.advise", lambda *_: "monitoring has caused much")
     outcome = place.run(config(trainer={"steps": 2, "engine": "loop"}, seeds=[0, 1]))
     assert outcome.out.count("monitoring has caused much") == 1
 

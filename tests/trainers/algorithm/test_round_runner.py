@@ -16,7 +16,7 @@ from gossipsim.optim.constraints import Linf
 from gossipsim.optim.regularizers import L1
 from gossipsim.trainers.algorithm.attributes import PartState
 from gossipsim.trainers.algorithm.global_draws import GlobalDraws
-from gossipsim.trainers.algorithm.rounds import mix_optimizer_state
+from gossipsim.trainers.algorithm.state_gossip import mix_optimizer_state
 from gossipsim.trainers.algorithm.unused import warn_unused_settings
 from tests.nodes.small import CENTERS, MOMENTUM, NoisyPoint, assert_values, in_middle, make_algorithm, make_nodes, part
 
