@@ -22,7 +22,7 @@ The plain PyTorch step
     clipping         shortcuts to their clipped sum
     ghost_clipping   the shortcut for linear layers
     privacy          its settings and its accountant
-    rehearsal        no gradients, for rehearsals
+    rehearsal_engines  no gradients, for rehearsals
 
 Shortcuts
     quick_loop       the loop with the next two, which keep its bits
@@ -40,7 +40,7 @@ The choice of an engine
     edits            whether built-in optimizers still equal their faster copies
     task_edits       the same for losses, regularizers and metrics
     digests          the digests that both compare
-    trials           compares an engine with PyTorch
+    pytorch_checks   compares an engine with PyTorch
     tolerances       the differences that count as rounding
     selection        asks them in order
     supervisor       continues in the loop if something unsupported appears

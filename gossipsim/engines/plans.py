@@ -33,11 +33,11 @@ from gossipsim.engines.joint_steps import gains_from_joint_steps
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.private_loop import PrivateLoopEngine
+from gossipsim.engines.pytorch_checks import try_stacking, try_steps
 from gossipsim.engines.quick_loop import QuickLoopEngine
 from gossipsim.engines.refusals import NOT_APPLICABLE, Refusal, Relevance
 from gossipsim.engines.stacked.engine import StackedEngine, get_block_bytes, plan_blocks, predict_batch_sizes
 from gossipsim.engines.task_edits import find_edited_loss
-from gossipsim.engines.trials import try_stacking, try_steps
 from gossipsim.spec.introspection.python_code import read_code
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.functions import FunctionTask

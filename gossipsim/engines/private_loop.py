@@ -35,8 +35,8 @@ from gossipsim.engines.clipping import (
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import SECRET, read_attributes
 from gossipsim.engines.privacy import Privacy
+from gossipsim.engines.pytorch_checks import build_trial_batch, choose_trial_loss
 from gossipsim.engines.tracing.models import ModelTraces
-from gossipsim.engines.trials import build_trial_batch, choose_trial_loss
 from gossipsim.spec.introspection.structure import list_backward_hooks
 from gossipsim.utils.trees import Tree
 

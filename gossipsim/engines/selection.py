@@ -8,7 +8,7 @@
 
 The first of the :data:`CANDIDATES` that has a plan for the run takes it. A candidate must declare all features of the
 run (:mod:`~gossipsim.engines.support`), implement all operations of the model, and agree with PyTorch in a trial
-(:mod:`~gossipsim.engines.trials`). To add one, write its `plan` function in :mod:`~gossipsim.engines.plans`, and
+(:mod:`~gossipsim.engines.pytorch_checks`). To add one, write its `plan` function in :mod:`~gossipsim.engines.plans`, and
 enter it in `CANDIDATES`.
 
 "auto" selects "closed" or "fast" for several nodes if possible. That depends only on the run, so all processes select
@@ -35,10 +35,10 @@ from gossipsim.data.problem import Problem
 from gossipsim.engines.base import COMPILED_ENGINES, EngineContext
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.plans import CANDIDATES, Candidate, Plan, Request, choose_loop
+from gossipsim.engines.pytorch_checks import try_stacked_forward_pass
 from gossipsim.engines.refusals import NOT_APPLICABLE, Refusal, Unstackable, combine_refusals, format_refusal
 from gossipsim.engines.stacked.engine import UNEQUAL_MODELS
 from gossipsim.engines.supervisor import Choice, EngineSupervisor
-from gossipsim.engines.trials import try_stacked_forward_pass
 from gossipsim.tasks.task import Task
 from gossipsim.utils.trials import trial_mode
 from gossipsim.world import World

@@ -17,9 +17,9 @@ from gossipsim.engines.closed.losses import LOSSES
 from gossipsim.engines.closed.sparse import CHUNK_OUTPUTS, sparse
 from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.engines.node import NodeConfig
+from gossipsim.engines.pytorch_checks import TRIAL_SAMPLES, agrees_with_autograd
 from gossipsim.engines.refusals import Refusal
 from gossipsim.engines.task_edits import find_edited_loss
-from gossipsim.engines.trials import TRIAL_SAMPLES, agrees_with_autograd
 from gossipsim.models import LogisticRegression, Matrix, Vector
 from gossipsim.tasks.closed_form import ClosedForm, get_closed_form
 from gossipsim.tasks.linear_problem import Readout, detect_readout

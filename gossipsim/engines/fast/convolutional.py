@@ -23,9 +23,9 @@ from gossipsim.engines.fast.winograd import can_use_winograd, winograd_convoluti
 from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
+from gossipsim.engines.pytorch_checks import build_trial_batch, choose_trial_loss, iter_trial_models, refuse_after_error
 from gossipsim.engines.refusals import Refusal
 from gossipsim.engines.tolerances import RELU_TOLERANCE
-from gossipsim.engines.trials import build_trial_batch, choose_trial_loss, iter_trial_models, refuse_after_error
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import seeded
 

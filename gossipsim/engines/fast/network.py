@@ -29,15 +29,15 @@ from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, Mask, Tape, calls_t
 from gossipsim.engines.fast.tracing import Architecture, trace_model
 from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import NodeConfig
-from gossipsim.engines.refusals import Refusal
-from gossipsim.engines.task_edits import find_edited_loss
-from gossipsim.engines.trials import (
+from gossipsim.engines.pytorch_checks import (
     agrees_with_autograd,
     build_trial_batch,
     choose_trial_loss,
     iter_trial_models,
     refuse_after_error,
 )
+from gossipsim.engines.refusals import Refusal
+from gossipsim.engines.task_edits import find_edited_loss
 from gossipsim.spec.introspection.python_code import CodeReport
 from gossipsim.tasks.closed_form import ClosedForm, Criterion, get_closed_form, get_criterion
 from gossipsim.tasks.task import Task

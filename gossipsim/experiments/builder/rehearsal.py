@@ -4,7 +4,7 @@ Traffic and simulated time are counted by the code that counts them in a run, so
 A rehearsal has all nodes in one process, with the least detail that works:
 
     shapes       rows without values, which take no memory. A strategy that reads a value fails.
-    values       rows that follow a dummy objective; see :mod:`gossipsim.engines.rehearsal`. Only for small runs.
+    values       rows that follow a dummy objective; see :mod:`gossipsim.engines.rehearsal_engines`. Only for small runs.
     optimizers   the same with each node's optimizer, and so with the real learning rates.
 
 A rehearsal depends only on the run, so all ranks get the same result without communicating.
@@ -20,7 +20,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
-from gossipsim.engines.rehearsal import OptimizersRehearsal
+from gossipsim.engines.rehearsal_engines import OptimizersRehearsal
 from gossipsim.experiments.builder.cache import FACT_BYTES, cache_key, cached, select_specs
 from gossipsim.experiments.builder.facts import Facts, RunObjects, get_budget, read_samples
 from gossipsim.experiments.builder.inspection import has_user_code
@@ -29,7 +29,7 @@ from gossipsim.experiments.builder.node_config import build_node_config
 from gossipsim.experiments.builder.trial_rounds import MAX_TRIAL_ENTRIES, build_nodes
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.buffers import read_persistent_buffers
-from gossipsim.nodes.rehearsal import NodesWithoutRates, RehearsalNodes
+from gossipsim.nodes.rehearsal_nodes import NodesWithoutRates, RehearsalNodes
 from gossipsim.spec.config import RunSpec
 from gossipsim.spec.config.runs import strip_names
 from gossipsim.spec.introspection.own_code import iter_class_paths

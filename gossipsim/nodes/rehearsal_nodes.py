@@ -12,7 +12,7 @@ from torch import Tensor
 from gossipsim.compression import Compressor, Shapes
 from gossipsim.data.columns import Pair
 from gossipsim.engines.node import NodeConfig
-from gossipsim.engines.rehearsal import RowsRehearsal
+from gossipsim.engines.rehearsal_engines import RowsRehearsal
 from gossipsim.mixing.messages import Compressed, Encoder
 from gossipsim.nodes.nodes import Nodes
 from gossipsim.nodes.oracles import Oracles
