@@ -252,7 +252,7 @@ class EngineContext:
     ids: range
     keys: Sequence[int]
     task: Task
-    recipe: NodeConfig
+    config: NodeConfig
     layout: RowLayout
     X: torch.Tensor
     train: Split
@@ -270,21 +270,21 @@ class EngineContext:
     @cached_property
     def trace_watch(self) -> TraceWatch:
         """When traced functions are compared with direct calls."""
-        return TraceWatch(is_watched=self.recipe.watches_traces)
+        return TraceWatch(is_watched=self.config.watches_traces)
 
     def borrow_rngs(self) -> AbstractContextManager[object]:
         """The context for :meth:`seed_late_draws`. A seed lasts until the next seed or the outermost exit."""
-        return self.non_torch_rngs if self.recipe.user_code else nullcontext()
+        return self.non_torch_rngs if self.config.user_code else nullcontext()
 
     def seed_late_draws(self, k: int) -> None:
         """Seeds numpy.random and random for the k-th node, since the user's code may begin to draw at any step."""
-        if self.recipe.user_code:
+        if self.config.user_code:
             self.non_torch_rngs.seed(draw_seed(self.streams.of(LATE_DRAWS, k)))
 
     @cached_property
     def loss_fn(self) -> Callable[[Any, torch.Tensor], torch.Tensor]:
         """The training loss."""
-        return self.recipe.loss or self.task.loss_fn
+        return self.config.loss or self.task.loss_fn
 
     @cached_property
     def regularizer(self) -> Callable[[nn.Module], torch.Tensor] | None:
@@ -304,26 +304,26 @@ class EngineContext:
     @cached_property
     def has_fixed_batches(self) -> bool:
         """Whether every batch of a node is its whole, unchanged shard. Engines then cache the batch."""
-        recipe = self.recipe
-        if recipe.plain_loop or recipe.has_loaders:  # the user's code may return different samples each time
+        config = self.config
+        if config.plain_loop or config.has_loaders:  # the user's code may return different samples each time
             return False
-        return recipe.batch_size is None and recipe.augment is None
+        return config.batch_size is None and config.augment is None
 
     @cached_property
     def augment(self) -> Augmentation:
         """The augmentation of the batches."""
-        return Augmentation.of(self.recipe.augment)
+        return Augmentation.of(self.config.augment)
 
     @cached_property
     def reader(self) -> BatchReader:
         """Reads the batches of :meth:`load_next_batch`."""
-        recipe = self.recipe
-        return BatchReader(self.task, self.train, self.batches, self.streams, recipe.accumulate, recipe.fork_problem)
+        config = self.config
+        return BatchReader(self.task, self.train, self.batches, self.streams, config.accumulate, config.fork_problem)
 
     def count_samples(self, k: int, inputs: torch.Tensor | None) -> int:
         """The batch size of the k-th node, ignoring samples that an augmentation adds or removes."""
         is_in_epoch = self.batches.min_last_batch is not None  # the last batch of a local epoch can be short
-        is_counted = self.recipe.augment is None or (is_in_epoch and not self.augment.custom)
+        is_counted = self.config.augment is None or (is_in_epoch and not self.augment.custom)
         if inputs is None or not is_counted:
             return int(self.batches.sizes[k])
         return len(inputs)

@@ -61,7 +61,7 @@ class BatchShapeCheck:
         sizes = table[:, 0]
         checksums = table[:, 1:]
         fits = checksums != UNFIT_BATCH
-        if not self._context.recipe.has_loaders:  # the engine expects their batches to differ
+        if not self._context.config.has_loaders:  # the engine expects their batches to differ
             node_of_size = {size: k for k, size in enumerate(sizes.tolist())}
             fits &= checksums == checksums[[node_of_size[size] for size in sizes.tolist()]]
         return int(fits.all(axis=0).cumprod().sum())

@@ -59,32 +59,32 @@ class RunProfile:
     may_try_oracles = True
 
     def __init__(
-        self, recipe: NodeConfig, task: Task | None = None, keys: Sequence[int] = (0, 1), *, on_gpu: bool = False
+        self, config: NodeConfig, task: Task | None = None, keys: Sequence[int] = (0, 1), *, on_gpu: bool = False
     ) -> None:
-        self.recipe, self.features = recipe, dict(_describe_settings(recipe, on_gpu))
+        self.config, self.features = config, dict(_describe_settings(config, on_gpu))
         self.code, self.module_types, self.elementwise = CodeReport(), set[type](), False
         self._structure: Hashable = None
-        if recipe.privacy is not None or Feature.PLAIN_LOOP in self.features:
+        if config.privacy is not None or Feature.PLAIN_LOOP in self.features:
             return
-        model = recipe.initial_model(0)
+        model = config.initial_model(0)
         buffers = (name for module in model.modules() for name in get_buffer_slots(module))
         self.code = read_code([model, Problem(task).regularizer], buffers)
         self.layout = RowLayout(model)
         self.module_types = set(map(type, model.modules()))
         self._structure = describe_structure(model), self.code.describe_variables()
-        self._add_features(_describe_buffers(recipe, model, keys, on_gpu))
+        self._add_features(_describe_buffers(config, model, keys, on_gpu))
         self._add_optimizer(model)
         self._add_features(_describe_model_code(self.code))
-        self._add_features(_describe_shared_code(recipe, task))
+        self._add_features(_describe_shared_code(config, task))
         self.code.objects.clear()  # they can be large
 
     def find_refusal(self, support: Support) -> Refusal | None:
         """Why an engine does not support these features, or None."""
-        return support.find_refusal(self.features, requested=self.recipe.engine != "auto")
+        return support.find_refusal(self.features, requested=self.config.engine != "auto")
 
     def find_separation_reason(self) -> str | None:
         """Why nodes with their own optimizer states cannot share a model and the optimizer's settings, or None."""
-        if self.recipe.every_state:
+        if self.config.every_state:
             return 'optimizer_state is "mixed"'
         for feature in (Feature.OPTIMIZER_PER_NODE, Feature.INEXACT_OPTIMIZER, Feature.WRAPPED_STEP):
             if feature in self.features:
@@ -93,7 +93,7 @@ class RunProfile:
 
     def compute_once[Result](self, subject: Hashable, compute: Callable[[], Result]) -> Result:
         """The result of `compute`, shared by the seeds whose models have the same structure."""
-        structures = self.recipe.findings.setdefault("structures", {})
+        structures = self.config.findings.setdefault("structures", {})
         results: dict[Hashable, Result] = structures.setdefault(self._structure, {})
         if len(structures) > MAX_STRUCTURES:
             del structures[next(iter(structures))]
@@ -107,10 +107,10 @@ class RunProfile:
 
     def _add_optimizer(self, model: nn.Module) -> None:
         """Builds the optimizer before it looks for hooks, because that can register some."""
-        recipe, watch, stream = self.recipe, ModelWatch(model), generator(0, None, "features")
+        config, watch, stream = self.config, ModelWatch(model), generator(0, None, "features")
         initial_state = stream.get_state()
         with global_stream(stream):
-            optimizer, scheduler = recipe.optimizer(model)
+            optimizer, scheduler = config.optimizer(model)
         self.elementwise = is_elementwise(optimizer)
         sets = [feasible_set for _, feasible_set in getattr(optimizer, "constraints", list)()]
         self.may_try_oracles = all(map(may_call_set, filter(None, sets)))
@@ -121,33 +121,33 @@ class RunProfile:
         self._add_features(_describe_optimizer(optimizer, model))
         if not torch.equal(initial_state, stream.get_state()):
             self.features.setdefault(Feature.OPTIMIZER_PER_NODE, "creating the optimizer draws random numbers")
-        if (reason := _find_unshareable_reason(recipe, optimizer, scheduler)) is not None:
+        if (reason := _find_unshareable_reason(config, optimizer, scheduler)) is not None:
             self.features.setdefault(Feature.OPTIMIZER_PER_NODE, reason)
         elif (reason := find_stacking_obstacle(optimizer)) is not None:
             self.features[Feature.INEXACT_OPTIMIZER] = reason
 
 
-def _describe_settings(recipe: NodeConfig, on_gpu: bool) -> DescribedFeatures:
+def _describe_settings(config: NodeConfig, on_gpu: bool) -> DescribedFeatures:
     settings = {
-        Feature.PRIVACY: recipe.privacy is not None and PRIVACY_REASON,
-        Feature.PLAIN_LOOP: recipe.get_loop_reason(on_gpu=on_gpu),
-        Feature.LOADERS: recipe.has_loaders and "a DataLoader defines the batches",
-        Feature.BF16: recipe.bf16 and 'precision is "bf16"',
-        Feature.SOFT_TARGETS: recipe.loss is not None and "label smoothing or mixup changes the loss",
-        Feature.SINGLE_NODES: recipe.loop_only,
-        Feature.DROPS: recipe.drops_messages and "the links drop messages",
-        Feature.SHARD_GRADIENTS: recipe.shard_gradients,
-        Feature.UNSTACKED_TASK: recipe.unstacked,
-        Feature.ACCUMULATION: recipe.accumulate > 1 and "accumulate is above 1",
-        Feature.OTHER_GENERATORS: recipe.uses_non_torch_rng and "the model draws from numpy.random or random",
-        Feature.CLIPPING: recipe.clip_grad_norm is not None and "clip_grad_norm is applied per node",
-        Feature.AUGMENTATION: recipe.augment is not None and "batches are augmented",
+        Feature.PRIVACY: config.privacy is not None and PRIVACY_REASON,
+        Feature.PLAIN_LOOP: config.get_loop_reason(on_gpu=on_gpu),
+        Feature.LOADERS: config.has_loaders and "a DataLoader defines the batches",
+        Feature.BF16: config.bf16 and 'precision is "bf16"',
+        Feature.SOFT_TARGETS: config.loss is not None and "label smoothing or mixup changes the loss",
+        Feature.SINGLE_NODES: config.loop_only,
+        Feature.DROPS: config.drops_messages and "the links drop messages",
+        Feature.SHARD_GRADIENTS: config.shard_gradients,
+        Feature.UNSTACKED_TASK: config.unstacked,
+        Feature.ACCUMULATION: config.accumulate > 1 and "accumulate is above 1",
+        Feature.OTHER_GENERATORS: config.uses_non_torch_rng and "the model draws from numpy.random or random",
+        Feature.CLIPPING: config.clip_grad_norm is not None and "clip_grad_norm is applied per node",
+        Feature.AUGMENTATION: config.augment is not None and "batches are augmented",
         Feature.GLOBAL_HOOKS: has_global_hooks() and GLOBAL_HOOKS_REASON,
     }
     return ((feature, description) for feature, description in settings.items() if isinstance(description, str))
 
 
-def _describe_buffers(recipe: NodeConfig, model: nn.Module, keys: Sequence[int], on_gpu: bool) -> DescribedFeatures:
+def _describe_buffers(config: NodeConfig, model: nn.Module, keys: Sequence[int], on_gpu: bool) -> DescribedFeatures:
     """State of a model that is not part of its row."""
     describe = f"{type(model).__name__} has {{}}, which can differ between nodes".format
     buffers = list(model.buffers())
@@ -158,11 +158,11 @@ def _describe_buffers(recipe: NodeConfig, model: nn.Module, keys: Sequence[int],
         yield Feature.FROZEN_PARAMETERS, describe("frozen parameters")
     if not all(buffer.is_floating_point() for buffer in buffers):
         yield Feature.INTEGER_BUFFERS, describe("buffers")
-    may_stack = on_gpu or recipe.engine == "stacked"
-    if recipe.init == "same" or not (buffers and keys) or is_frozen or (has_floats and not may_stack):
+    may_stack = on_gpu or config.engine == "stacked"
+    if config.init == "same" or not (buffers and keys) or is_frozen or (has_floats and not may_stack):
         return
-    first_buffers = dict(recipe.initial_model(keys[0]).named_buffers())
-    for name, value in (named for key in keys[1:] for named in recipe.initial_model(key).named_buffers()):
+    first_buffers = dict(config.initial_model(keys[0]).named_buffers())
+    for name, value in (named for key in keys[1:] for named in config.initial_model(key).named_buffers()):
         if name not in first_buffers or value.layout != torch.strided or not torch.equal(value, first_buffers[name]):
             yield Feature.UNEQUAL_BUFFERS, describe(f"the buffer {name}")
             return
@@ -208,8 +208,8 @@ def _describe_model_code(code: CodeReport) -> DescribedFeatures:
         yield Feature.UNKNOWN_MODEL_CODE, f"the model {code.unknown}"
 
 
-def _describe_shared_code(recipe: NodeConfig, task: Task | None) -> DescribedFeatures:
-    loss = read_code([recipe.loss or Problem(task).loss_fn])
+def _describe_shared_code(config: NodeConfig, task: Task | None) -> DescribedFeatures:
+    loss = read_code([config.loss or Problem(task).loss_fn])
     for _, description in _describe_modules(value for value in loss.objects.values() if isinstance(value, nn.Module)):
         yield Feature.LOSS_HOOKS, description
     if loss.autograd_function or loss.checkpoints:
@@ -218,7 +218,7 @@ def _describe_shared_code(recipe: NodeConfig, task: Task | None) -> DescribedFea
         yield Feature.SHARED_STATE, f"the loss {loss.state}"
     if loss.unknown:
         yield Feature.UNKNOWN_LOSS_CODE, f"the loss {loss.unknown}"
-    steps = Augmentation.of(recipe.augment).steps
+    steps = Augmentation.of(config.augment).steps
     if state := read_code(getattr(step, "with_targets", step) for step in steps).state:
         yield Feature.SHARED_STATE, f"the augmentation {state}"
 
@@ -236,12 +236,12 @@ def _describe_optimizer(optimizer: torch.optim.Optimizer, model: nn.Module) -> D
         yield Feature.OPTIMIZER_PER_NODE, f"{name} has a parameter twice"
 
 
-def _find_unshareable_reason(recipe: NodeConfig, optimizer: torch.optim.Optimizer, scheduler: Any) -> str | None:
+def _find_unshareable_reason(config: NodeConfig, optimizer: torch.optim.Optimizer, scheduler: Any) -> str | None:
     """Why nodes cannot share an optimizer and a scheduler like these, or None."""
     name = type(optimizer).__name__
     if has_train_eval_modes(optimizer):
         return f"{name} trains and evaluates at different points"
-    if recipe.init == "independent" and (not is_elementwise(optimizer) or _depends_on_node(recipe, optimizer)):
+    if config.init == "independent" and (not is_elementwise(optimizer) or _depends_on_node(config, optimizer)):
         return f"{name} may depend on the initial parameters of a node"
     if scheduler is not None:
         code = read_code([scheduler.step, getattr(scheduler, "get_lr", None)])
@@ -253,12 +253,12 @@ def _find_unshareable_reason(recipe: NodeConfig, optimizer: torch.optim.Optimize
     return find_stacking_obstacle(optimizer, exact=False)
 
 
-def _depends_on_node(recipe: NodeConfig, optimizer: torch.optim.Optimizer) -> bool:
+def _depends_on_node(config: NodeConfig, optimizer: torch.optim.Optimizer) -> bool:
     """Whether the optimizer of another node has other settings or state, or creating it changes the parameters."""
-    model = recipe.initial_model(1)
+    model = config.initial_model(1)
     initial_values = [(p, p.detach().clone()) for p in list_trainable_parameters(model)]
     with global_stream(generator(0, None, "features")):
-        other_optimizer, _ = recipe.optimizer(model)
+        other_optimizer, _ = config.optimizer(model)
     first, second = (
         describe_value([*({**group, "params": None} for group in instance.param_groups), *instance.state.values()])
         for instance in (optimizer, other_optimizer)

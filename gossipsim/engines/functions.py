@@ -83,12 +83,12 @@ class FunctionEngine(StackedEngine):
         self._batch_samples = int(context.batches.sizes.sum())
         self._traces: dict[int | None, TracedObjectives | None] = {}  # by batch size
         self._all_objectives = context.task.objectives
-        self._has_whole_batches = (context.recipe.batch_size or math.inf) >= self._objectives[0].samples
+        self._has_whole_batches = (context.config.batch_size or math.inf) >= self._objectives[0].samples
 
     def compute_gradients(self, rows: Sequence[int], points: Tensor | None, G: Tensor, keep_losses: bool) -> None:
         self._require_all_nodes(rows)
         # A gradient with effects may use what the function has cached.
-        needs_losses = keep_losses or not (self._takes_numpy and self._context.recipe.may_try_loss)
+        needs_losses = keep_losses or not (self._takes_numpy and self._context.config.may_try_loss)
         points = self._context.X if points is None else points
         losses = self._evaluate(points, self._draw_positions(), G, needs_losses=needs_losses)
         if needs_losses:
@@ -126,7 +126,7 @@ class FunctionEngine(StackedEngine):
         if self._needs_finite and not is_finite([self._gradients]):
             raise Unstackable("nodes with a non-finite gradient skip their step")
         block.parameters[0].grad = self._gradients
-        with self._undo_failed_step(block.optimizer) if self._context.recipe.user_optimizer else nullcontext():
+        with self._undo_failed_step(block.optimizer) if self._context.config.user_optimizer else nullcontext():
             step_without_hooks(block.optimizer)
 
     @contextmanager
@@ -194,7 +194,7 @@ class FunctionEngine(StackedEngine):
 
     def _draw_positions(self) -> Positions | None:
         """The positions of each node's current batch in its data; None if batches are whole shards."""
-        if self._context.recipe.batch_size is None:
+        if self._context.config.batch_size is None:
             return None
         self._draw_if_needed(self.blocks[0])
         return self._positions
@@ -254,9 +254,9 @@ class FunctionEngine(StackedEngine):
     def _provide_traces(self, batch_size: int | None) -> TracedObjectives | None:
         """Traces that have matched the functions in this run. Those of an earlier run of the call need no recording."""
         start = self.blocks[0].start.view(self._shape[1:])
-        recipe = self._context.recipe
+        config = self._context.config
         hosts_all = list(self._owners.values()) == list(range(len(self._all_objectives)))
-        shared = recipe.shared_traces if hosts_all and not recipe.watches_traces else {}
+        shared = config.shared_traces if hosts_all and not config.watches_traces else {}
         key = batch_size, start.shape, start.dtype
         traced: TracedObjectives | None = shared.pop(key, None)
         if traced is None or not traced.suits_run(start):
@@ -311,16 +311,16 @@ def _copy_to_array(X: Tensor) -> Array:
     return copy
 
 
-def find_function_refusal(recipe: NodeConfig, code: CodeReport) -> Refusal | None:
+def find_function_refusal(config: NodeConfig, code: CodeReport) -> Refusal | None:
     """Why the engine might not have the bits of the loop, or None.
 
     Args:
         code: The properties of the functions and their gradients.
     """
-    profile = RunProfile(replace(recipe, plain_loop=None))
+    profile = RunProfile(replace(config, plain_loop=None))
     if refusal := profile.find_refusal(support.FUNCTIONS):
         return refusal
-    optimizer, _ = recipe.optimizer(recipe.initial_model(0))
+    optimizer, _ = config.optimizer(config.initial_model(0))
     sets = {type(feasible_set) for _, feasible_set in getattr(optimizer, "constraints", list)()}
     # A shortcut for functions that are likely to draw. The engine observes the draws of all others.
     draws = "random" in code.custom_names or any(isinstance(value, GENERATORS) for value in code.objects.values())
@@ -331,7 +331,7 @@ def find_function_refusal(recipe: NodeConfig, code: CodeReport) -> Refusal | Non
         "a function uses numpy.random or random": draws,
         f"a function draws random numbers, and {code.unknown}": may_repeat_effects,
         "the model is not a Variable": not profile.module_types <= {Variable, NodeVariable},
-        f"equal bits are not known for {recipe.dtype}": recipe.dtype not in EXACT_DTYPES,
+        f"equal bits are not known for {config.dtype}": config.dtype not in EXACT_DTYPES,
         f"equal bits are not known for {type(optimizer).__name__}": not is_built_in(type(optimizer)),
         "equal bits are not known for the set": not sets <= {*EXACT_SETS, OracleSet},
     }

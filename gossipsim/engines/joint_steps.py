@@ -44,7 +44,7 @@ _HARMLESS = {
 def gains_from_joint_steps(context: EngineContext, profile: RunProfile) -> bool:
     """Whether the hosted nodes may step at once, and are faster that way."""
     X = context.X
-    if not (X.is_cpu and len(X) > 1 and X.nbytes <= MAX_ROW_BYTES and context.recipe.threads == 1):
+    if not (X.is_cpu and len(X) > 1 and X.nbytes <= MAX_ROW_BYTES and context.config.threads == 1):
         return False
     harmless = _HARMLESS if profile.code.python_effect else _HARMLESS | {Feature.UNKNOWN_MODEL_CODE}
     is_small = context.layout.d <= MAX_MEAN_ENTRIES * len(context.layout.shapes)
@@ -61,8 +61,8 @@ class JointOptimizer:
     def __init__(self, context: EngineContext, nodes: Sequence[Node]) -> None:
         self._context = context
         self._nodes = nodes
-        model = context.recipe.initial_model(0)
-        self._optimizer, _ = context.recipe.optimizer(model)
+        model = context.config.initial_model(0)
+        self._optimizer, _ = context.config.optimizer(model)
         self._parameters = [nn.Parameter(view) for view in context.layout.stacked_views(context.X)]
         stacked = dict(zip(map(id, list_trainable_parameters(model)), self._parameters, strict=True))
         stack_parameters(self._optimizer, [stacked[id(p)] for p in list_parameters(self._optimizer)], gap=False)

@@ -93,7 +93,7 @@ class LoopEngine(Engine):
 
         # The user's loss may refer to the original model. For each node, it must refer to that node's copy.
         self._tasks: dict[int, Any] = {}  # by the id of the model
-        if context.recipe.plain_loop is not None:
+        if context.config.plain_loop is not None:
             for node in self._nodes:
                 self._tasks[id(node.model)] = Problem(context.task).bind_task(node.model)
 
@@ -101,7 +101,7 @@ class LoopEngine(Engine):
         self._needs_rows = context.noise is not None or any(node.needs_closure for node in self._nodes)
         self._needs_finite = any(needs_finite_gradients(node.optimizer) for node in self._nodes)
 
-        watched = self.optimizers[:1] if context.recipe.watches_optimizer else []
+        watched = self.optimizers[:1] if context.config.watches_optimizer else []
         self._watches_step = any(map(has_unknown_step, watched))
         self._may_need_closure = any(map(may_hide_closure, watched))  # until the first step
 
@@ -109,18 +109,18 @@ class LoopEngine(Engine):
         """The k-th hosted node, with its initial parameters in row k."""
         context = self._context
         row = context.X[k]
-        node = Node(node_id, context.recipe.initial_model(context.keys[k], context.X.device))
+        node = Node(node_id, context.config.initial_model(context.keys[k], context.X.device))
         context.layout.flatten([p.detach() for p in node.parameters], row)
         self._bind_to_row(node, row)
         disable_rnn_flattening(node.model)
 
-        node.optimizer, node.scheduler = context.recipe.optimizer(node.model)
+        node.optimizer, node.scheduler = context.config.optimizer(node.model)
         node.needs_closure = needs_closure(node.optimizer)
         if has_train_eval_modes(node.optimizer):
             node.optimizer.train()  # type: ignore[attr-defined]
         self._rebind_to_row(node)  # the optimizer may have replaced the data of parameters
         node.frozen = [p for p in list_parameters(node.optimizer) if not p.requires_grad]
-        if context.recipe.user_code:
+        if context.config.user_code:
             node.follow_attributes()
         return node
 
@@ -198,7 +198,7 @@ class LoopEngine(Engine):
             self._read_losses()
 
     def _may_reuse_pass(self, node: Node) -> bool:
-        return node.needs_closure or (self._may_need_closure and self._context.recipe.closure_conflict is None)
+        return node.needs_closure or (self._may_need_closure and self._context.config.closure_conflict is None)
 
     def _keep_pass(self, k: int, gradient: Tensor) -> None:
         """Notes a gradient at the node's own row, which the first call of a closure need not compute again."""
@@ -235,7 +235,7 @@ class LoopEngine(Engine):
         context = self._context
         total_loss = 0.0
         for tensors, gradients, loss in self._compute_loss_terms(k):
-            if context.recipe.user_code:  # its hooks and autograd functions may draw random numbers
+            if context.config.user_code:  # its hooks and autograd functions may draw random numbers
                 with global_stream(context.streams.of("model", k)):
                     torch.autograd.backward(tensors, gradients)
             else:
@@ -246,7 +246,7 @@ class LoopEngine(Engine):
         self._record_loss(k, total_loss)
 
         # The user's code may have replaced the data of a parameter, or made another one trainable.
-        if context.recipe.user_code:
+        if context.config.user_code:
             node = self._nodes[k]
             self._rebind_to_row(node)
             if any(p.requires_grad for p in node.frozen):
@@ -262,7 +262,7 @@ class LoopEngine(Engine):
         inputs, targets = self._get_batch(k)
 
         # The caller backpropagates each term before it asks for the next, so only one micro-batch has a graph.
-        parts = context.recipe.accumulate
+        parts = context.config.accumulate
         if parts == 1:
             loss = self._call_as_node(k, self._compute_loss, node.model, inputs, targets)
             yield LossTerm([loss], None, loss)
@@ -277,7 +277,7 @@ class LoopEngine(Engine):
             stream = context.streams.of("model", k)
             call = partial(self._call_as_node, k)
             task = self._tasks.get(id(node.model), context.task)
-            loss_fn = context.recipe.loss or task.loss_fn
+            loss_fn = context.config.loss or task.loss_fn
             yield from accumulate_micro_batches(call, node.model, loss_fn, inputs.chunk(parts), targets, stream)
             if context.regularizer is not None:
                 penalty = call(context.regularizer, node.model)
@@ -293,7 +293,7 @@ class LoopEngine(Engine):
             seed = int(targets[0])
             loss = task.batch_loss(model, inputs, seed, context.reader.loaded.pop(seed, None))
         else:
-            loss = compute_loss(task, context.recipe.loss, model, inputs, targets)
+            loss = compute_loss(task, context.config.loss, model, inputs, targets)
         if context.regularizer is not None:
             loss = loss + context.regularizer(model)
         return loss
@@ -304,7 +304,7 @@ class LoopEngine(Engine):
         stream = context.streams.of("model", k)
         with context.borrow_rngs():
             context.seed_late_draws(k)
-            with context.recipe.drawing(stream), context.recipe.casting(context.X.device):
+            with context.config.drawing(stream), context.config.casting(context.X.device):
                 return function(*arguments)
 
     def _count_gradient(self, k: int) -> None:
@@ -364,7 +364,7 @@ class LoopEngine(Engine):
                 node.unused.append(index)
             elif not p.grad.is_contiguous() and not p.grad.is_sparse:
                 p.grad = p.grad.contiguous()  # the bits of matrix products depend on strides
-        if node.unused and self._context.recipe.every_state:
+        if node.unused and self._context.config.every_state:
             # Mixing the states of optimizers requires that all nodes have a state for every parameter.
             for index in node.unused:
                 node.parameters[index].grad = torch.zeros_like(node.parameters[index])
@@ -399,7 +399,7 @@ class LoopEngine(Engine):
         needs_sparse = isinstance(node.optimizer, torch.optim.SparseAdam)  # which rejects dense gradients
         for p, gradient in zip(node.parameters, node.gradients, strict=True):
             p.grad = gradient.to_sparse(1) if needs_sparse else gradient
-        if self._context.recipe.every_state:
+        if self._context.config.every_state:
             return
         # torch's optimizers skip a parameter without a gradient. With zeros, momentum and weight decay would move it.
         for index in node.unused:
@@ -444,7 +444,7 @@ class LoopEngine(Engine):
     def _apply_optimizer(self, k: int) -> None:
         node = self._nodes[k]
         self._clip_gradients(node)
-        with self._use_step_streams(k) if self._context.recipe.user_code else nullcontext():
+        with self._use_step_streams(k) if self._context.config.user_code else nullcontext():
             if node.needs_closure:
                 node.optimizer.step(self._make_closure(k))
             else:
@@ -468,7 +468,7 @@ class LoopEngine(Engine):
                 has_used_closure = self._repeat_with_closure(k)
             if not has_used_closure:  # the error has another cause
                 raise
-            if (conflict := self._context.recipe.closure_conflict) is not None:
+            if (conflict := self._context.config.closure_conflict) is not None:
                 raise ValueError(conflict) from None
             self._needs_rows = True
             for other in self._nodes:
@@ -517,8 +517,8 @@ class LoopEngine(Engine):
         return torch.cat([gradient.reshape(-1) for gradient in gradients])
 
     def _clip_gradients(self, node: Node) -> None:
-        if self._context.recipe.clip_grad_norm is not None:
-            nn.utils.clip_grad_norm_(node.parameters, self._context.recipe.clip_grad_norm)
+        if self._context.config.clip_grad_norm is not None:
+            nn.utils.clip_grad_norm_(node.parameters, self._context.config.clip_grad_norm)
 
     @contextmanager
     def _use_step_streams(self, k: int) -> Iterator[None]:
@@ -659,11 +659,11 @@ class LoopEngine(Engine):
         context = self._context
         assert node.batch is not None
         inputs, targets = node.batch
-        parts = context.recipe.accumulate
+        parts = context.config.accumulate
         task = self._tasks.get(id(node.model), context.task)
         call = partial(LoopEngine._call_as_node, self, k)  # bypass an override, which may use other kernels
 
-        # Validation uses the task's loss, without the recipe's training loss and without the regularizer.
+        # Validation uses the task's loss, without the config's training loss and without the regularizer.
         compute = self._compute_loss if is_training else partial(compute_loss, task, None)
         if parts == 1:
             yield call(compute, node.model, inputs, targets)
@@ -677,7 +677,7 @@ class LoopEngine(Engine):
             if not is_training:
                 yield call(task.loss_fn, output, targets)
                 return
-            yield call(context.recipe.loss or task.loss_fn, output, targets)
+            yield call(context.config.loss or task.loss_fn, output, targets)
             if context.regularizer is not None:
                 yield call(context.regularizer, node.model)
 
@@ -737,7 +737,7 @@ class LoopEngine(Engine):
     def load_state_dict(self, trees: Sequence[Tree]) -> None:
         for node, tree in zip(self._nodes, trees, strict=True):
             node.load_state_dict(tree)
-        if self.name == "loop" and self._context.recipe.user_code:
+        if self.name == "loop" and self._context.config.user_code:
             self._skip_unused_seeds()
 
     def _skip_unused_seeds(self) -> None:
@@ -760,9 +760,9 @@ def disable_rnn_flattening(model: nn.Module) -> None:
 def _select_checkpoint_buffers(
     context: EngineContext, buffers: Sequence[dict[str, torch.Tensor]]
 ) -> list[dict[str, torch.Tensor]]:
-    """The part of :meth:`Engine.buffers` for checkpoints: without frozen parameters that the recipe recreates."""
+    """The part of :meth:`Engine.buffers` for checkpoints: without frozen parameters that the config recreates."""
     frozen = context.layout.frozen
-    recipe = context.recipe
+    config = context.config
     if not frozen:
         return list(buffers)
 
@@ -770,8 +770,8 @@ def _select_checkpoint_buffers(
     selected = []
     initial = None
     for key, node_buffers in zip(context.keys, buffers, strict=True):
-        if initial is None or recipe.init == "independent":  # otherwise all nodes have started from one model
-            initial = context.layout.buffers_of(recipe.initial_model(key, context.X.device))
+        if initial is None or config.init == "independent":  # otherwise all nodes have started from one model
+            initial = context.layout.buffers_of(config.initial_model(key, context.X.device))
         unchanged = frozen - find_unequal({name: node_buffers[name] for name in frozen}, [initial])
         selected.append({name: value for name, value in node_buffers.items() if name not in unchanged})
     return selected

@@ -114,7 +114,7 @@ class NodeConfig:
         unstacked: Why the task does not support the engine "stacked", or None.
         every_state: Step parameters without a gradient as if it were zero, so that all have optimizer state. Otherwise
             they stay unchanged, as in PyTorch.
-        findings: Cache of expensive checks, shared by recipes that differ only in their seed.
+        findings: Cache of expensive checks, shared by configs that differ only in their seed.
         loss: The training loss, if it is not that of the task.
         base: The frozen parameters that the models share.
         privacy: Settings of DP-SGD, or None.

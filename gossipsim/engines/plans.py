@@ -75,7 +75,7 @@ class Request:
         shards: Their samples.
     """
 
-    recipe: NodeConfig
+    config: NodeConfig
     task: Task
     train: Split
     on_gpu: bool = False
@@ -86,14 +86,14 @@ class Request:
 
     @property
     def engine(self) -> str:
-        """The engine that the recipe asks for on this device."""
-        return "auto" if self.recipe.engine == "fast" and self.on_gpu else self.recipe.engine
+        """The engine that the config asks for on this device."""
+        return "auto" if self.config.engine == "fast" and self.on_gpu else self.config.engine
 
     @cached_property
     def profile(self) -> RunProfile:
         """The features of the run. They cost a model and an optimizer, so candidates ask for them last."""
         keys = (0, 1) if self.context is None else self.context.keys
-        return RunProfile(self.recipe, self.task, keys, on_gpu=self.on_gpu)
+        return RunProfile(self.config, self.task, keys, on_gpu=self.on_gpu)
 
 
 class EmptyEngine(LoopEngine):
@@ -147,13 +147,13 @@ def choose_loop(request: Request) -> Callable[[EngineContext], Engine]:
 
 
 def _plan_private_loop(request: Request) -> Plan | Refusal:
-    if request.recipe.privacy is None:
+    if request.config.privacy is None:
         return NOT_APPLICABLE
     may_trace = request.engine != "loop" and not request.on_gpu
     if may_trace:
-        profile = RunProfile(replace(request.recipe, privacy=None), request.task)
+        profile = RunProfile(replace(request.config, privacy=None), request.task)
         may_trace = support.TRACED.find_refusal(profile.features, requested=False) is None
-    make = partial(PrivateLoopEngine, privacy=request.recipe.privacy, may_trace=may_trace)
+    make = partial(PrivateLoopEngine, privacy=request.config.privacy, may_trace=may_trace)
     return Plan(make, "loop", PRIVACY_REASON, empty_engine=make)
 
 
@@ -167,9 +167,9 @@ def _plan_functions(request: Request) -> Plan | Refusal:
     if request.context is not None and not has_own_samples(request.context, task):
         return NOT_APPLICABLE
     code = read_code(objective.parts for objective in task.objectives)
-    if refusal := find_function_refusal(request.recipe, code):
+    if refusal := find_function_refusal(request.config, code):
         return Plan(LoopEngine, "loop", refusal.reason)
-    may_trace = request.recipe.may_trace and all(objective.is_differentiable_in_torch for objective in task.objectives)
+    may_trace = request.config.may_trace and all(objective.is_differentiable_in_torch for objective in task.objectives)
     shares_backward = code.unknown is None and code.autograd_function is None
     make = partial(
         FunctionEngine, shares_backward=shares_backward, may_trace=may_trace, may_draw=may_draw_numbers(code)
@@ -185,7 +185,7 @@ def _plan_plain_loop(request: Request) -> Plan | Refusal:
         return Plan(LoopEngine, "loop", "requested")
     if method := find_edited_loss(request.task):  # other engines trust built-in code to have no state
         return Plan(LoopEngine, "loop", f"{method} was edited")
-    reason = request.recipe.get_loop_reason(on_gpu=request.on_gpu)
+    reason = request.config.get_loop_reason(on_gpu=request.on_gpu)
     if reason is not None:
         return Plan(LoopEngine, "loop", reason)
     if request.has_one_node:
@@ -205,16 +205,16 @@ def _plan_closed_form(request: Request) -> Plan | Refusal:
 
 def find_linear_problem(request: Request) -> LinearProblem | Refusal:
     """The problem that the engine "closed" solves."""
-    recipe = request.recipe
+    config = request.config
     task = request.task
     if refusal := request.profile.find_refusal(support.CLOSED):
         return refusal
-    if recipe.engine == "auto" and isinstance(task, DatasetTask) and isinstance(task.train, Held):
+    if config.engine == "auto" and isinstance(task, DatasetTask) and isinstance(task.train, Held):
         return Refusal("the last bits would depend on whether the data set fits into memory")
     tensors = request.train.as_tensors()
     if tensors is None:
         return Refusal("the samples are not in memory")
-    kernel = request.profile.compute_once("closed", lambda: find_linear_kernel(recipe, task, tensors))
+    kernel = request.profile.compute_once("closed", lambda: find_linear_kernel(config, task, tensors))
     if isinstance(kernel, Refusal):
         return kernel
     problem = LinearProblem(kernel, tensors)
@@ -225,7 +225,7 @@ def _plan_compiled_layers(request: Request) -> Plan | Refusal:
     network = find_network(request)
     if isinstance(network, Refusal):
         return network
-    detail = "compiled layers in float32 instead of bf16, " if request.recipe.bf16 else "compiled layers, "
+    detail = "compiled layers in float32 instead of bf16, " if request.config.bf16 else "compiled layers, "
     make_shared = partial(CompiledEngine, network=network)
     refusal = request.profile.find_refusal(support.COMPILED) or _try_shared_steps(request, make_shared)
     if refusal is None:
@@ -247,9 +247,9 @@ def find_network(request: Request) -> CompiledModel | Refusal:
         return Refusal("the model uses autograd in its forward pass")
     if request.train.device.type != "cpu":
         return Refusal("it runs only on CPUs")
-    if request.recipe.engine != "auto":
+    if request.config.engine != "auto":
         return _compile_once(request, 0)
-    batch_size = request.recipe.max_batch_size or math.inf
+    batch_size = request.config.max_batch_size or math.inf
     if batch_size > MAX_COMPILED_BATCH:
         return Refusal(f"batch_size is not at most {MAX_COMPILED_BATCH}")
     network = _compile_once(request, MIN_BATCH_PRODUCTS / batch_size)
@@ -258,7 +258,7 @@ def find_network(request: Request) -> CompiledModel | Refusal:
 
 def _compile_once(request: Request, min_products: float) -> CompiledModel | Refusal:
     compile_now = partial(
-        compile_model, request.recipe, request.profile.code, request.task, request.train, min_products
+        compile_model, request.config, request.profile.code, request.task, request.train, min_products
     )
     return request.profile.compute_once(("fast", min_products), compile_now)
 
@@ -282,7 +282,7 @@ def _try_shared_steps(request: Request, make: partial[Any]) -> Refusal | None:
     profile = request.profile
     if not profile.elementwise:
         return None
-    try_now = partial(try_steps, make, request.recipe, request.task, request.train, profile.layout)
+    try_now = partial(try_steps, make, request.config, request.task, request.train, profile.layout)
     return profile.compute_once(("steps", make.func), try_now)
 
 
@@ -292,7 +292,7 @@ def _plan_faster_kernels(request: Request) -> Plan | Refusal:
         return NOT_APPLICABLE
     if request.engine == "auto" and math.prod(Problem(request.task).input_shape or ()) < MIN_IMAGE_SIZE:
         return NOT_APPLICABLE
-    try_now = partial(try_faster_kernels, request.recipe, request.task, request.train)
+    try_now = partial(try_faster_kernels, request.config, request.task, request.train)
     if refusal := profile.find_refusal(support.CONVOLUTIONAL) or profile.compute_once("convolutional", try_now):
         return refusal
     network = find_network(request)
@@ -317,7 +317,7 @@ def _plan_stacked_on_gpu(request: Request) -> Plan | Refusal:
         return Refusal("stacking does not speed up models of this size")  # a trial would double the memory
     if refusal := support.STACKED.find_refusal(request.profile.features, requested=False) or _check_gpu_memory(context):
         return refusal
-    if not (request.recipe.may_try_loss and request.profile.may_try_oracles):
+    if not (request.config.may_try_loss and request.profile.may_try_oracles):
         return Refusal("the loss or an oracle may have effects")
     refusal = request.profile.compute_once(("stacked", len(context.ids)), lambda: try_stacking(context, request.shards))
     return refusal or _check_blocks(context) or Plan(StackedEngine, "stacked", "equal up to rounding")
@@ -325,7 +325,7 @@ def _plan_stacked_on_gpu(request: Request) -> Plan | Refusal:
 
 def _check_gpu_memory(context: EngineContext) -> Refusal | None:
     """Refuses runs whose copies may not fit. Activations need no count: if they do not fit, the loop takes over."""
-    model = context.recipe.initial_model(0, context.X.device)
+    model = context.config.initial_model(0, context.X.device)
     tensors = [*context.layout.buffers_of(model).values(), *(context.train.as_tensors() or ())]
     shared_bytes = sum(tensor.nbytes for tensor in tensors if tensor.layout == torch.strided)
     if STACKED_GPU_COPIES * context.X.nbytes + shared_bytes > measure_gpu_share(context.X.device):
@@ -337,7 +337,7 @@ def _check_blocks(context: EngineContext) -> Refusal | None:
     """Refuses runs on a GPU that may launch more operations in blocks than in the loop."""
     # A step with unequal batches costs one of the loop, and copies of all buffers.
     sizes = predict_batch_sizes(context)
-    if context.recipe.has_loaders and (sizes != sizes[0]).any(0).mean() > 0.5:
+    if context.config.has_loaders and (sizes != sizes[0]).any(0).mean() > 0.5:
         return Refusal("the nodes' batches differ in size in most steps")
     # A block launches as many operations as up to four nodes of the loop.
     blocks = list(plan_blocks(context))

@@ -212,7 +212,7 @@ class PrivateLoopEngine(LoopEngine):
     def _forbid_changes(self, k: int) -> Iterator[None]:
         """A context for passes through the user's model. Raises ValueError if they change what the node sends."""
         model = self._nodes[k].model
-        state = ModelState(model) if self._context.recipe.user_code else None
+        state = ModelState(model) if self._context.config.user_code else None
         yield
         # The first pass may fill caches.
         if state is not None and (names := state.list_changes(model, with_attributes=self._has_seen_samples[k])):
@@ -222,7 +222,7 @@ class PrivateLoopEngine(LoopEngine):
         context = self._context
         if context.regularizer is not None or context.noise is not None or context.augment.custom or self._tasks:
             return False
-        if context.recipe.has_loaders:  # stored runs have the last bits of one sample after the other
+        if context.config.has_loaders:  # stored runs have the last bits of one sample after the other
             return False
         # The shortcuts bypass these hooks. A comparison misses those that are added later, or that act later.
         return not any(map(list_backward_hooks, self._nodes[k].model.modules()))
@@ -234,9 +234,9 @@ class PrivateLoopEngine(LoopEngine):
         """
         if shortcut not in self._matches:
             context = self._context
-            model = context.recipe.initial_model(0, context.X.device)
-            loss_fn = choose_trial_loss(context.recipe, context.task)
-            batch = build_trial_batch(context.recipe, context.task, context.train)
+            model = context.config.initial_model(0, context.X.device)
+            loss_fn = choose_trial_loss(context.config, context.task)
+            batch = build_trial_batch(context.config, context.task, context.train)
             with KeepClassWeights():
                 self._matches[shortcut] = matches_plain_loop(shortcut, model, loss_fn, *batch)
         return self._matches[shortcut]
@@ -263,7 +263,7 @@ class PrivateLoopEngine(LoopEngine):
         return clip_by_layers(model, self._context.loss_fn, self._privacy.max_grad_norm, *batch)
 
     def _record_ghost_pass(self, model: nn.Module, *batch: Tensor) -> ClippedSum:
-        with KeepClassWeights(), self._context.recipe.casting(self._context.X.device):
+        with KeepClassWeights(), self._context.config.casting(self._context.X.device):
             return self._run_ghost_pass(model, *batch)
 
     def _clip_vectorized(self, k: int, samples: Tensor) -> ClippedSum | None:

@@ -34,41 +34,41 @@ TRIAL_NODES = 4
 """Number of nodes in a trial of stacked nodes."""
 
 
-def iter_trial_models(recipe: NodeConfig) -> Iterator[nn.Module]:
+def iter_trial_models(config: NodeConfig) -> Iterator[nn.Module]:
     """Copies of a model that is the same for all seeds with its structure, which share the results of trials."""
-    recipe, model = _choose_trial_model(recipe)
+    config, model = _choose_trial_model(config)
     yield model
     del model  # it may be large
     while True:
-        yield recipe.initial_model(0)
+        yield config.initial_model(0)
 
 
-def _choose_trial_model(recipe: NodeConfig) -> tuple[NodeConfig, nn.Module]:
-    """The recipe of seed 0 with its model, if that has the structure of the run's; otherwise those of the run."""
-    model = recipe.initial_model(0)
+def _choose_trial_model(config: NodeConfig) -> tuple[NodeConfig, nn.Module]:
+    """The config of seed 0 with its model, if that has the structure of the run's; otherwise those of the run."""
+    model = config.initial_model(0)
     # Another copy of frozen parameters would double the memory of the run.
-    if recipe.seed == 0 or not all(p.requires_grad for p in model.parameters()):
-        return recipe, model
-    seed_zero_recipe = NodeConfig(recipe.model, recipe.optimizer, seed=0)
-    seed_zero_model = seed_zero_recipe.initial_model(0)
+    if config.seed == 0 or not all(p.requires_grad for p in model.parameters()):
+        return config, model
+    seed_zero_config = NodeConfig(config.model, config.optimizer, seed=0)
+    seed_zero_model = seed_zero_config.initial_model(0)
     if describe_structure(seed_zero_model) == describe_structure(model):
-        return seed_zero_recipe, seed_zero_model
-    return recipe, model
+        return seed_zero_config, seed_zero_model
+    return config, model
 
 
-def build_trial_batch(recipe: NodeConfig, task: Task, train: Split) -> tuple[Tensor, Tensor]:
+def build_trial_batch(config: NodeConfig, task: Task, train: Split) -> tuple[Tensor, Tensor]:
     """A copy of the first training samples, augmented in the same way each time."""
     index = torch.arange(min(TRIAL_SAMPLES, len(train)))
     with seeded(0, None, "trial batch"):
         inputs, targets = train.take(index)
-        return Augmentation.of(recipe.augment)(inputs, targets, task.num_classes, generator(0, None, "augment"))
+        return Augmentation.of(config.augment)(inputs, targets, task.num_classes, generator(0, None, "augment"))
 
 
-def choose_trial_loss(recipe: NodeConfig, task: Task) -> Callable[[Any, Tensor], Tensor]:
+def choose_trial_loss(config: NodeConfig, task: Task) -> Callable[[Any, Tensor], Tensor]:
     """The loss with which the layers of an engine are compared: that of the training, if a check may call it."""
-    if recipe.loss is not None:
-        return recipe.loss
-    return task.loss_fn if recipe.may_try_loss else _compute_stand_in_loss
+    if config.loss is not None:
+        return config.loss
+    return task.loss_fn if config.may_try_loss else _compute_stand_in_loss
 
 
 def _compute_stand_in_loss(output: Any, target: Tensor) -> Tensor:
@@ -106,18 +106,18 @@ def agrees_with_autograd(
 
 
 def try_steps(
-    make: Callable[[EngineContext], Engine], recipe: NodeConfig, task: Task, train: Split, layout: RowLayout
+    make: Callable[[EngineContext], Engine], config: NodeConfig, task: Task, train: Split, layout: RowLayout
 ) -> Refusal | None:
     """Why an engine does not update two nodes as their own optimizers do, or None; the same on every process.
 
     Both get the same gradients, because optimizers such as Adam amplify the rounding of small ones.
     """
-    recipe, keys, device = replace(recipe, init="same"), range(2), train.device
+    config, keys, device = replace(config, init="same"), range(2), train.device
 
     def take_steps(make_engine: Callable[[EngineContext], Engine]) -> Tensor:
-        X, stream = allocate_zero_rows(2, layout.d, recipe.dtype, device), generator(0, None, "trial steps")
+        X, stream = allocate_zero_rows(2, layout.d, config.dtype, device), generator(0, None, "trial steps")
         batches, streams = Batches([torch.arange(1)] * 2, 1, 0, keys), Streams(0, keys, device)
-        engine = make_engine(EngineContext(keys, keys, task, recipe, layout, X, train, batches, streams, Finiteness(2)))
+        engine = make_engine(EngineContext(keys, keys, task, config, layout, X, train, batches, streams, Finiteness(2)))
         X.uniform_(-0.01, 0.01, generator=stream)  # small, so that they do not hide the steps
         for _ in range(2):
             engine.step(keys, torch.empty_like(X).uniform_(-1, 1, generator=stream))
@@ -133,19 +133,19 @@ def try_steps(
 
 
 def try_stacked_forward_pass(
-    recipe: NodeConfig, task: Task, train: Split, shard: Tensor, layout: RowLayout
+    config: NodeConfig, task: Task, train: Split, shard: Tensor, layout: RowLayout
 ) -> Refusal | None:
     """Why the forward pass of one node on the CPU cannot be stacked, or None. Runs no backward pass."""
-    if Augmentation.of(recipe.augment).custom or not recipe.may_try_loss:  # they may have a state
+    if Augmentation.of(config.augment).custom or not config.may_try_loss:  # they may have a state
         return None
     ids = range(1)
     device = torch.device("cpu")
     try:
-        with seeded(recipe.seed, 0, "init"):
-            X = allocate_zero_rows(1, layout.d, recipe.dtype, device)
-            batches = recipe.order([shard], recipe.batch_size, recipe.seed, ids)
-            streams = Streams(recipe.seed, ids, device)
-            context = EngineContext(ids, ids, task, recipe, layout, X, train, batches, streams, Finiteness(1))
+        with seeded(config.seed, 0, "init"):
+            X = allocate_zero_rows(1, layout.d, config.dtype, device)
+            batches = config.order([shard], config.batch_size, config.seed, ids)
+            streams = Streams(config.seed, ids, device)
+            context = EngineContext(ids, ids, task, config, layout, X, train, batches, streams, Finiteness(1))
             StackedEngine(context).try_forward_pass()
     except Unstackable as error:
         return Refusal(str(error))
@@ -188,18 +188,18 @@ def _compare_stacked(stacked: StackedEngine, loop: LoopEngine) -> Refusal | None
 
 def _copy_nodes(context: EngineContext, shards: Sequence[Tensor]) -> EngineContext:
     """Copies of the first nodes, for trial runs without side effects."""
-    recipe = replace(context.recipe, bf16=False)  # its rounding would hide a difference
+    config = replace(context.config, bf16=False)  # its rounding would hide a difference
     rows = range(min(len(context.ids), TRIAL_NODES))
     keys = [context.keys[k] for k in rows]
-    batch_size = int(predict_batch_sizes(context).max()) if recipe.has_loaders else recipe.batch_size
+    batch_size = int(predict_batch_sizes(context).max()) if config.has_loaders else config.batch_size
     return replace(
         context,
-        recipe=replace(recipe, order=Batches),
+        config=replace(config, order=Batches),
         ids=rows,
         keys=keys,
         X=allocate_zero_rows(len(rows), context.layout.d, context.X.dtype, context.X.device),
-        batches=Batches([shards[k] for k in rows], batch_size, recipe.seed, keys),
-        streams=Streams(recipe.seed, keys, context.X.device),
+        batches=Batches([shards[k] for k in rows], batch_size, config.seed, keys),
+        streams=Streams(config.seed, keys, context.X.device),
         finiteness=Finiteness(len(rows)),
     )
 

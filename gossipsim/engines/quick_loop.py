@@ -145,7 +145,7 @@ class QuickLoopEngine(LoopEngine):
     def _has_equal_batches(self) -> bool:
         """Whether all nodes take equally many samples from tensors in memory, as they are."""
         context = self._context
-        if context.recipe.has_loaders or context.recipe.unstacked or context.augment.steps:
+        if context.config.has_loaders or context.config.unstacked or context.augment.steps:
             return False
         return context.train.as_tensors() is not None and len(set(context.batches.sizes.tolist())) == 1
 
@@ -193,7 +193,7 @@ class QuickLoopEngine(LoopEngine):
 
     def _differentiate(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Results:
         """The loss, and the flat gradient of each parameter; None for one that the loss does not depend on."""
-        with self._context.recipe.casting(inputs.device):
+        with self._context.config.casting(inputs.device):
             loss = self._compute_loss(model, inputs, targets)
         gradients = torch.autograd.grad(loss, list_trainable_parameters(model), allow_unused=True)
         return [loss, *map(_flatten, gradients)]

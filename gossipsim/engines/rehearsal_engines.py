@@ -154,7 +154,7 @@ class _BatchSizes:
     def count(self, rows: Sequence[int]) -> int:
         """The samples in the batches of these nodes."""
         context = self._context
-        if context.batches.min_last_batch is None and not context.recipe.has_loaders:
+        if context.batches.min_last_batch is None and not context.config.has_loaders:
             return int(context.batches.sizes[list(rows)].sum())
         for k in rows:
             if k not in self._drawn:

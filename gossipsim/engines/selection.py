@@ -8,8 +8,8 @@
 
 The first of the :data:`CANDIDATES` that has a plan for the run takes it. A candidate must declare all features of the
 run (:mod:`~gossipsim.engines.support`), implement all operations of the model, and agree with PyTorch in a trial
-(:mod:`~gossipsim.engines.pytorch_checks`). To add one, write its `plan` function in :mod:`~gossipsim.engines.plans`, and
-enter it in `CANDIDATES`.
+(:mod:`~gossipsim.engines.pytorch_checks`). To add one, write its `plan` function in :mod:`~gossipsim.engines.plans`,
+and enter it in `CANDIDATES`.
 
 "auto" selects "closed" or "fast" for several nodes if possible. That depends only on the run, so all processes select
 the same. On a GPU it selects "stacked" instead, if a trial on a few nodes agrees with the loop. No clock takes part in
@@ -46,9 +46,9 @@ from gossipsim.world.gpus import list_gpus
 
 
 def supervise_selected_engine(context: EngineContext, world: World, shards: list[torch.Tensor]) -> EngineSupervisor:
-    """Starts the hosted nodes on the engine that :func:`select_engine` selects for their recipe. Collective."""
+    """Starts the hosted nodes on the engine that :func:`select_engine` selects for their config. Collective."""
     request = Request(
-        context.recipe, context.task, context.train, context.X.is_cuda, world.nodes == 1, context=context, shards=shards
+        context.config, context.task, context.train, context.X.is_cuda, world.nodes == 1, context=context, shards=shards
     )
     return EngineSupervisor(context, world, partial(select_engine, request, world), request.engine)
 
@@ -85,15 +85,15 @@ def select_engine(request: Request, world: World, *, compiled: bool = True, laye
 
 @trial_mode()
 def check_requested_engine(
-    recipe: NodeConfig, task: Task, train: Pair, shard: torch.Tensor, *, on_gpu: bool
+    config: NodeConfig, task: Task, train: Pair, shard: torch.Tensor, *, on_gpu: bool
 ) -> Refusal | None:
-    """The refusal of the engine that a recipe names, as far as it is known before the run; otherwise None.
+    """The refusal of the engine that a config names, as far as it is known before the run; otherwise None.
 
     Args:
         train: (inputs, targets) of the training set, on the CPU.
         shard: The samples of one node.
     """
-    request = _make_request(recipe, task, train, on_gpu=on_gpu)
+    request = _make_request(config, task, train, on_gpu=on_gpu)
     if request.engine in ("auto", "loop"):
         return None
     if request.engine == "closed" and on_gpu:
@@ -107,19 +107,19 @@ def check_requested_engine(
     if isinstance(plan, Refusal):
         return plan
     return (
-        try_stacked_forward_pass(recipe, task, request.train, shard, request.profile.layout) if allows_trials else None
+        try_stacked_forward_pass(config, task, request.train, shard, request.profile.layout) if allows_trials else None
     )
 
 
-def is_compiled_by_auto(recipe: NodeConfig, task: Task, train: Pair) -> bool:
+def is_compiled_by_auto(config: NodeConfig, task: Task, train: Pair) -> bool:
     """Whether "auto" may compile or trace for several nodes, so results equal the loop's only up to rounding."""
-    if recipe.may_trace:
+    if config.may_trace:
         return True
-    return isinstance(_plan_compiled(_make_request(replace(recipe, engine="auto"), task, train)), Plan)
+    return isinstance(_plan_compiled(_make_request(replace(config, engine="auto"), task, train)), Plan)
 
 
-def _make_request(recipe: NodeConfig, task: Task, train: Pair, *, on_gpu: bool = False) -> Request:
-    return Request(recipe, task, Problem(task).make_train_split(train), on_gpu=on_gpu)
+def _make_request(config: NodeConfig, task: Task, train: Pair, *, on_gpu: bool = False) -> Request:
+    return Request(config, task, Problem(task).make_train_split(train), on_gpu=on_gpu)
 
 
 def _list_candidates(engine: str) -> list[Candidate]:
@@ -155,7 +155,7 @@ def _choose_first(
     engine = None
     with suppress(Unstackable):
         engine = plan.make(context) if len(context.ids) else plan.empty_engine(context)
-    if is_compiled and context.recipe.init == "independent":  # a process sees only the models of its own nodes
+    if is_compiled and context.config.init == "independent":  # a process sees only the models of its own nodes
         failed = torch.tensor([[engine is None]], dtype=torch.float64)
         if world.all_gather(failed, world.size).any():
             engine = None

@@ -65,16 +65,16 @@ def find_changing_buffers(context: EngineContext, template: nn.Module, world: Wo
 
 @trial_mode()
 def _list_changed_buffers(context: EngineContext) -> list[str]:
-    recipe = context.recipe
+    config = context.config
     device = context.X.device
-    model = recipe.initial_model(0, device)
+    model = config.initial_model(0, device)
     before = {name: value.clone() for name, value in read_persistent_buffers(model).items()}
-    index = context.batches.shard(0)[: recipe.batch_size or MAX_TRIAL_SAMPLES]
-    samples = generator(recipe.seed, None, "trial samples")
-    draws = generator(recipe.seed, None, "trial draws", device)
-    with suppress(Exception), seeded(recipe.seed, None, "trial"), recipe.drawing(draws), recipe.casting(device):
+    index = context.batches.shard(0)[: config.batch_size or MAX_TRIAL_SAMPLES]
+    samples = generator(config.seed, None, "trial samples")
+    draws = generator(config.seed, None, "trial draws", device)
+    with suppress(Exception), seeded(config.seed, None, "trial"), config.drawing(draws), config.casting(device):
         inputs, targets = context.train.read_batch(index, lambda: samples)
-        try_forward_pass(context.task, model, inputs.chunk(recipe.accumulate)[0], targets.chunk(recipe.accumulate)[0])
+        try_forward_pass(context.task, model, inputs.chunk(config.accumulate)[0], targets.chunk(config.accumulate)[0])
         after = read_persistent_buffers(model)
         comparable = [name for name in before if name in after and after[name].shape == before[name].shape]
         return [name for name in comparable if not torch.equal(after[name], before[name])]

@@ -40,7 +40,7 @@ class HostedModels:
         shards: Index tensors into the training set, for the hosted nodes in order.
         train: (inputs, targets) of the whole training set, on the world's device.
         streams: IDs of the nodes whose random streams the hosted nodes use. Default: their own.
-        engine: Builds the engine. Default: the one that :mod:`gossipsim.engines.selection` selects for the recipe.
+        engine: Builds the engine. Default: the one that :mod:`gossipsim.engines.selection` selects for the config.
 
     Attributes:
         template: A model that belongs to no node.
@@ -52,27 +52,27 @@ class HostedModels:
         self,
         world: World,
         task: Task,
-        recipe: NodeConfig,
+        config: NodeConfig,
         shards: list[torch.Tensor],
         train: Pair | None,
         streams: Sequence[int] | None = None,
         engine: Callable[[EngineContext], Engine] | None = None,
     ) -> None:
         self.world = world
-        self.recipe = recipe
+        self.config = config
         ids = world.hosted
 
         # The rows. Engines make the parameters of their models views into them.
-        self.template = recipe.initial_model(0, world.device)
+        self.template = config.initial_model(0, world.device)
         layout = RowLayout(self.template)
-        X = _allocate_models(len(ids), layout.d, recipe.dtype, world.device)
+        X = _allocate_models(len(ids), layout.d, config.dtype, world.device)
 
         # Data order and random streams are keyed by node, so they do not depend on the process that hosts it.
         keys = list(ids if streams is None else streams)
         split = Problem(task).make_train_split(train)
-        batches = recipe.order(shards, recipe.batch_size, recipe.seed, keys)
-        generators = Streams(recipe.seed, keys, world.device)
-        context = EngineContext(ids, keys, task, recipe, layout, X, split, batches, generators, Finiteness(len(ids)))
+        batches = config.order(shards, config.batch_size, config.seed, keys)
+        generators = Streams(config.seed, keys, world.device)
+        context = EngineContext(ids, keys, task, config, layout, X, split, batches, generators, Finiteness(len(ids)))
         self.context = context
         self.reader = context.reader
 
@@ -97,10 +97,10 @@ class HostedModels:
         return iter(self.engine)
 
     def compute_epsilon(self) -> float:
-        """The largest privacy loss of any node so far. Only with `recipe.privacy`. Collective."""
+        """The largest privacy loss of any node so far. Only with `config.privacy`. Collective."""
         spent = self.world.all_gather(self.engine.privacy_spent(), self.world.nodes)
-        assert self.recipe.privacy is not None
-        return self.recipe.privacy.epsilon(spent.tolist())
+        assert self.config.privacy is not None
+        return self.config.privacy.epsilon(spent.tolist())
 
     @cached_property
     def shared_buffers(self) -> list[str]:
@@ -138,7 +138,7 @@ class HostedModels:
     @cached_property
     def template_optimizer(self) -> torch.optim.Optimizer:
         """An optimizer of the template, which never steps."""
-        return self.recipe.optimizer(self.template)[0]
+        return self.config.optimizer(self.template)[0]
 
     @cached_property
     def oracles(self) -> Oracles:
@@ -150,7 +150,7 @@ class HostedModels:
     @property
     def has_given_step_size(self) -> bool:
         """Whether the user has chosen the step size of Frank-Wolfe, even if it equals the default."""
-        return self.oracles.step_rule is not None and (self.recipe.names_step_size or not self.oracles.has_default_rule)
+        return self.oracles.step_rule is not None and (self.config.names_step_size or not self.oracles.has_default_rule)
 
     @cached_property
     def _averages_iterates(self) -> bool:
@@ -190,8 +190,8 @@ class HostedModels:
         with warnings.catch_warnings(), self.context.borrow_rngs():
             warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler\.step\(\)` before", UserWarning)
             for scheduler in self.engine.schedulers:
-                if self.recipe.user_code:  # all nodes get the same numbers, since they may share one scheduler
-                    self.context.non_torch_rngs.seed(stream_key(self.recipe.seed, None, "schedule")[0] + step)
+                if self.config.user_code:  # all nodes get the same numbers, since they may share one scheduler
+                    self.context.non_torch_rngs.seed(stream_key(self.config.seed, None, "schedule")[0] + step)
                 scheduler.step()
 
     def reset_optimizers(self, rows: Sequence[int], round_: int) -> None:
@@ -211,11 +211,11 @@ class HostedModels:
         context = self.context
         nodes = list(self.iterate_nodes())
         for k in rows:
-            model = self.recipe.initial_model(context.keys[k], context.X.device)
+            model = self.config.initial_model(context.keys[k], context.X.device)
             for p, view in zip(list_trainable_parameters(model), context.layout.views(context.X[k]), strict=True):
                 p.data.copy_(view)
-            with seeded(self.recipe.seed, context.keys[k], f"optimizer {round_}"):
-                renew_optimizer(nodes[k].optimizer, self.recipe.optimizer(model)[0])
+            with seeded(self.config.seed, context.keys[k], f"optimizer {round_}"):
+                renew_optimizer(nodes[k].optimizer, self.config.optimizer(model)[0])
 
 
 def _allocate_models(count: int, parameters: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:

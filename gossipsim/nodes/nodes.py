@@ -93,7 +93,7 @@ class Nodes:
     step: int = _delegate("step_clock.step")
     round: int = _delegate("step_clock.round")
     acting: Mask = _delegate("_ledger.acting")
-    batch_size: int | None = _delegate("recipe.batch_size")
+    batch_size: int | None = _delegate("config.batch_size")
     shapes: Shapes = _delegate("layout.shapes")
     shared_buffers: list[str] = _delegate("_models.shared_buffers")
     buffer_width: int = _delegate("_models.buffer_width")
@@ -118,7 +118,7 @@ class Nodes:
 
         self.world = world
         self.task = task
-        self.recipe = recipe
+        self.config = recipe
         self.ids = world.hosted
         self.layout = context.layout
         self.step_clock = self._ledger.clock
@@ -542,7 +542,7 @@ class Nodes:
         self, sample: Callable[..., NDArray[np.float64]], purpose: str, shape: Sequence[int], shared: bool
     ) -> torch.Tensor:
         """Each node and round has a section of one counter-based generator, so there is no state to save."""
-        key = np.array(stream_key(self.recipe.seed, None, purpose), dtype=np.uint64)
+        key = np.array(stream_key(self.config.seed, None, purpose), dtype=np.uint64)
 
         def draw_section(section: int) -> torch.Tensor:
             bits = np.random.Philox(key=key, counter=[0, 0, self.round, section])
@@ -658,7 +658,7 @@ class Nodes:
 
     def compress_answer(self, x: torch.Tensor, compressor: Compressor, shapes: Shapes) -> Compressed:
         """Like :meth:`compress` for the message (width,) of a server, with the same draws on every process."""
-        stream = generator(self.recipe.seed, None, f"answer {self.round}")
+        stream = generator(self.config.seed, None, f"answer {self.round}")
         return self.encoder.encode(x[None], compressor, shapes, [stream])
 
     def grad_on_shards(self) -> torch.Tensor:

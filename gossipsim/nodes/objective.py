@@ -50,7 +50,7 @@ class ObjectiveOracles:
         context = self._context
         if isinstance(data, str) and data not in get_args(Data):
             raise ValueError(f'{oracle}: data must be "batch", "shard", "val" or positions, got {data!r}')
-        if context.recipe.privacy is not None:
+        if context.config.privacy is not None:
             argument = f'"{data}"' if isinstance(data, str) else "positions"
             raise ValueError(
                 f"epsilon would be invalid, because nodes.{oracle}(data={argument}) reads samples without clipping and "
@@ -160,7 +160,7 @@ class ObjectiveOracles:
             by_node = [[sum(counts)] for counts in by_node]
         labels = torch.cat([torch.repeat_interleave(torch.tensor(counts)) for counts in by_node])
         shards = torch.split(torch.arange(len(labels)), [sum(counts) for counts in by_node])
-        stream = generator(context.recipe.seed, None, "val partition")
+        stream = generator(context.config.seed, None, "val partition")
         return split_like_train_set(labels, shards, val_classes.cpu(), stream)
 
     def _gather_class_counts(self, *, has_classes: bool) -> list[list[int]]:

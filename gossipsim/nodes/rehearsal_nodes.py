@@ -27,8 +27,8 @@ class RehearsalNodes(Nodes):
     Nothing here depends on the optimizer's `lr` or `step_size`, so their candidates can share a rehearsal.
     """
 
-    def __init__(self, world: World, task: Task, recipe: NodeConfig, shards: list[Tensor], train: Pair) -> None:
-        super().__init__(world, task, recipe, shards, train, engine=RowsRehearsal)
+    def __init__(self, world: World, task: Task, config: NodeConfig, shards: list[Tensor], train: Pair) -> None:
+        super().__init__(world, task, config, shards, train, engine=RowsRehearsal)
         self.encoder = _CountingEncoder(world)
         self.oracles = _IdleOracles(task, self.template, self.template_optimizer)
         self.oracles.step_rule = None

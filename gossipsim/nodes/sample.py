@@ -188,7 +188,7 @@ class StepSample:
                     stream.set_state(self._starts[k][purpose])
 
         before = self._read_effects(rows)
-        if self._context.recipe.privacy is None:  # the accountant assumes new samples and noise for each gradient
+        if self._context.config.privacy is None:  # the accountant assumes new samples and noise for each gradient
             streams.on_use = rewind
         origins = self._context.finiteness.origins
         origins.is_paused = True

@@ -89,7 +89,7 @@ class StepCopies:
         context = self._context
         model = self._build_model(k, self._models.supervisor.engine.buffers()[k]).eval()
         shard = context.batches.shard(k)
-        for samples in torch.split(shard, context.recipe.batch_size or len(shard)):
+        for samples in torch.split(shard, context.config.batch_size or len(shard)):
             scene = self._make_scene(model, *context.load_batch(samples, k))
             if not scene.loss().isfinite():
                 break
@@ -97,7 +97,7 @@ class StepCopies:
 
     def _build_model(self, k: int, buffers: dict[str, Tensor]) -> nn.Module:
         context = self._context
-        model: nn.Module = context.recipe.initial_model(context.keys[k], context.X.device)
+        model: nn.Module = context.config.initial_model(context.keys[k], context.X.device)
         for p, view in zip(list_trainable_parameters(model), context.layout.views(context.X[k]), strict=True):
             p.data = view.clone()
         restore_buffers(model, buffers)
@@ -117,7 +117,7 @@ class StepCopies:
 
     @torch.enable_grad()
     def _compute_loss(self, task: Any, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
-        loss = compute_loss(task, self._context.recipe.loss, model, inputs, targets)
+        loss = compute_loss(task, self._context.config.loss, model, inputs, targets)
         if self._context.regularizer is not None:
             loss = loss + self._context.regularizer(model)
         return loss

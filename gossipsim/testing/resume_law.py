@@ -81,11 +81,11 @@ def resume(config: Config, after: int | None = None, hosted: Sequence[Hosting] |
 
 def _choose_engines(parts: Parts) -> tuple[str, str]:
     """Two engines that must give the same bits. "closed" and "fast" equal the loop only up to rounding."""
-    recipe = parts.recipe()
-    if recipe.engine in ("closed", "fast"):
-        return recipe.engine, recipe.engine
+    config = parts.recipe()
+    if config.engine in ("closed", "fast"):
+        return config.engine, config.engine
     train, _ = parts.tensors(torch.device(parts.trainer.device), parts.dtype)
-    compiled = parts.count > 1 and is_compiled_by_auto(recipe, parts.task, train)
+    compiled = parts.count > 1 and is_compiled_by_auto(config, parts.task, train)
     return "auto", "auto" if compiled else "loop"
 
 

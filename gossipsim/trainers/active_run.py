@@ -68,7 +68,7 @@ class ActiveRun:
         train, held_out = components.samples.to(world.device, trainer.dtype)
         shards = [components.shards[i].to(world.device) for i in world.hosted]
         self.nodes = Nodes(world, components.task, components.node_config, shards, train)
-        if world.rank == 0 and self.nodes.recipe.threads > 1 and not self.nodes.uses_threads:
+        if world.rank == 0 and self.nodes.config.threads > 1 and not self.nodes.uses_threads:
             emit(to_run_message(_describe_unused_threads(self.nodes)))
         self.nodes.guard.enable(list_trainable_parameters(self.nodes.template), self.nodes.X.dtype)
         self.nodes.finiteness.origins.enable(self.nodes.X)

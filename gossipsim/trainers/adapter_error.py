@@ -37,7 +37,7 @@ class AdapterError(Callback):
     def applies_to(nodes: Nodes) -> bool:
         """Whether there are several nodes with adapters, whose frozen factors are the same on all of them."""
         trains = [p.requires_grad for A, B, _ in iter_factors(nodes.template) for p in (A, B)]
-        return nodes.world.nodes > 1 and any(trains) and (all(trains) or nodes.recipe.init == "same")
+        return nodes.world.nodes > 1 and any(trains) and (all(trains) or nodes.config.init == "same")
 
     def metrics(self, run: Training) -> Mapping[str, Any]:
         error = _compute_error(run.nodes, run.evaluator.reported.mask)

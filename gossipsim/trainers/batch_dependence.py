@@ -70,7 +70,7 @@ def _describe_batches(evaluator: Evaluator, row: Tensor, shard: Tensor, recorded
     sets["train"] = shard.cpu()
     sizes = {}
     for name, index in sets.items():
-        batches = task.batches.split(index, evaluator.plan.batch_size, nodes.recipe.batch_size)
+        batches = task.batches.split(index, evaluator.plan.batch_size, nodes.config.batch_size)
         sizes[name] = max(map(len, batches), default=0)
 
     # Held-out data come first, since augmentation adds noise. A batch of one sample cannot be divided.
@@ -136,13 +136,13 @@ def _exceeds_noise(name: str, large: list[dict[str, float]], small: list[dict[st
 
 def _measure(nodes: Nodes, task: DatasetTask, row: Tensor, index: Tensor, size: int, seed: int) -> dict[str, float]:
     """The finite metrics of some samples, as a run with this seed and `eval_batch_size` would record them."""
-    recipe = nodes.recipe
-    nodes.recipe = replace(recipe, seed=seed)
+    config = nodes.config
+    nodes.config = replace(config, seed=seed)
     try:
         model = EvaluationModel(nodes)
         model.move_to(row)
         with model.keeping_buffers():
             metrics = BatchMetrics(model, task, {}, size).measure_locally(Split(index, index))
     finally:
-        nodes.recipe = recipe
+        nodes.config = config
     return {name: value for name, value in metrics.items() if value is not None and math.isfinite(value)}

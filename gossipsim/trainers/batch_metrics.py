@@ -290,13 +290,13 @@ class EvaluationBatches:
     def split(self, index: Values) -> list[tuple[int, Tensor]]:
         assert isinstance(index, Tensor)
         assert self._task.batches is not None
-        default = self._model.nodes.recipe.batch_size
+        default = self._model.nodes.config.batch_size
         return list(enumerate(self._task.batches.split(index.cpu(), self._batch_size, default)))
 
     @contextmanager
     def seed(self, index: Tensor) -> Iterator[None]:
         """A context in which the random numbers for loading a batch depend only on it."""
-        seed = self._model.nodes.recipe.seed
+        seed = self._model.nodes.config.seed
         with seeded(seed, None, f"evaluation from sample {int(index[0])}"), hide_process_group():
             yield
 

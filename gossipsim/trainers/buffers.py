@@ -60,7 +60,7 @@ def _to_array(values: torch.Tensor) -> NDArray[Any]:
 
 def read_hosted_attributes(nodes: Nodes) -> list[dict[str, float]]:
     """The numeric attributes of the hosted nodes' modules. Only the loop runs models that change them."""
-    if nodes.recipe.user_code and not nodes.engine.shares_models:
+    if nodes.config.user_code and not nodes.engine.shares_models:
         models = {id(node.model): node.model for node in nodes.engine}  # compiled nodes can share one
         attributes = {key: read_attributes(model) for key, model in models.items()}
         return [attributes[id(node.model)] for node in nodes.engine]
@@ -69,7 +69,7 @@ def read_hosted_attributes(nodes: Nodes) -> list[dict[str, float]]:
 
 def find_partial_ties(nodes: Nodes) -> set[tuple[str, str]]:
     """The pairs of :func:`find_tied_buffers` that some nodes have and others lack. Collective."""
-    if not nodes.recipe.user_code:
+    if not nodes.config.user_code:
         return set()
     models = [nodes.template] if len(nodes) else []
     if not nodes.engine.shares_models:

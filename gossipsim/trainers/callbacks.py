@@ -71,7 +71,7 @@ class Training:
     @property
     def seed(self) -> int:
         """The seed of the run."""
-        return self.nodes.recipe.seed
+        return self.nodes.config.seed
 
     @property
     def step(self) -> int:
@@ -263,7 +263,7 @@ class UserCallback(Callback):
         if hook not in self._hooks:
             return None
         precedes_workers = changing_datasets() if run.step == 0 else nullcontext()
-        draws = seeded(run.nodes.recipe.seed, None, f"{hook} at step {run.step}")
+        draws = seeded(run.nodes.config.seed, None, f"{hook} at step {run.step}")
         with precedes_workers, ignore_draws(), draws, forbid_changes():
             # To hear all ranks after each step, rank 0 would have to wait for the slowest one.
             hears_all_ranks = hook != "on_step"

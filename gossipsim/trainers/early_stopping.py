@@ -178,10 +178,10 @@ class TargetStopper(Callback):
     def on_step(self, run: Training) -> None:
         """Completes the run if one more step, with a node's usual number of gradients, would exceed the budget."""
         nodes = run.nodes
-        if not self._has_budget or nodes.recipe.privacy is None:
+        if not self._has_budget or nodes.config.privacy is None:
             return
         spent = nodes.world.all_gather(nodes.engine.privacy_spent(), nodes.world.nodes).tolist()
-        if not nodes.recipe.privacy.allows(
+        if not nodes.config.privacy.allows(
             (rate, count + max(1, math.ceil(count / run.step))) for rate, count in spent
         ):
             run.total = run.step

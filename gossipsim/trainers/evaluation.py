@@ -98,7 +98,7 @@ class Evaluator:
             in_batches = BatchMetrics(model, self.task, objects, self.plan.batch_size)
             return in_batches, in_batches.objective
         chunk: int | None = self.plan.batch_size or problem.eval_batch_size
-        chunk = chunk or choose_eval_batch_size(self.nodes.template, self.nodes.recipe.batch_size)
+        chunk = chunk or choose_eval_batch_size(self.nodes.template, self.nodes.config.batch_size)
         metrics = SetMetrics(model, self.task, objects, chunk)
         return metrics, LocalObjective(model, self.task, train, metrics)
 
@@ -316,7 +316,7 @@ class Evaluator:
                     "if the minimum has moved, change `optimum` too, or suboptimality and distance are wrong",
                 )
             )
-        if self.nodes.recipe.loss is not None:
+        if self.nodes.config.loss is not None:
             warnings.append(
                 WarningText(
                     "edited-code",

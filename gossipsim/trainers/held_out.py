@@ -72,14 +72,14 @@ class HeldOutSets:
     def _draw_subsets(self, count: int | None) -> dict[str, Split]:
         if count is None:
             return self.sets
-        draw = partial(draw_subset, count=count, seed=self._nodes.recipe.seed, node=None)
+        draw = partial(draw_subset, count=count, seed=self._nodes.config.seed, node=None)
         return {name: Split(draw(data.inputs), draw(data.labels)) for name, data in self.sets.items()}
 
     def _bound_test_shards(self, shards: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
         if self._plan.last_samples is None:
             return shards
         count = math.ceil(self._plan.last_samples / self._world.nodes)
-        return [draw_subset(shard, count, self._nodes.recipe.seed, node) for node, shard in enumerate(shards)]
+        return [draw_subset(shard, count, self._nodes.config.seed, node) for node, shard in enumerate(shards)]
 
     def select_samples(self, *, is_last: bool) -> None:
         """Selects the samples and nodes of further evaluations: those of the last one, or of the earlier ones."""

@@ -58,13 +58,13 @@ def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.T
     nodes.X[:] = mean
     if not any(map(is_batch_norm, nodes.template.modules())):
         return
-    initial = nodes.recipe.initial_model(0, nodes.world.device)
+    initial = nodes.config.initial_model(0, nodes.world.device)
     names = list_batch_norms(initial)
     if not names.updated:
         return
 
     members = [node for node in range(mix.nodes) if present is None or present[node]]
-    samples = _draw_samples(torch.cat([shards[node] for node in members]), nodes.recipe.seed)
+    samples = _draw_samples(torch.cat([shards[node] for node in members]), nodes.config.seed)
     model = EvaluationModel(nodes)
     model.move_to(mean)
     model.load_mean_buffers(present, members[0])
@@ -97,7 +97,7 @@ def _prepare_passes(
         parts = samples.to(inputs.device).tensor_split(math.ceil(len(samples) / NORM_BATCH_SIZE))
         return model, (inputs.index_select(0, part) for part in parts)
     task = problem.bind_task(model)
-    batches = task.batches.split(samples, None, nodes.recipe.batch_size)
+    batches = task.batches.split(samples, None, nodes.config.batch_size)
     with_variance = [batch for batch in batches if len(batch) > 1]  # BatchNorm refuses a single value
     return partial(_run_batch, task, model), with_variance or batches
 

@@ -109,8 +109,8 @@ class SetMetrics:
         self.measured_in_parts = False
         self.has_edited_metrics = find_edited_metrics(task) is not None
         self._has_edited_loss = find_edited_loss(task) is not None
-        recipe = model.nodes.recipe
-        self._must_be_cross_entropy = recipe.loss is not None and not recipe.may_try_loss  # no check could test it
+        config = model.nodes.config
+        self._must_be_cross_entropy = config.loss is not None and not config.may_try_loss  # no check could test it
 
     def find_chunk_sizes(self, data: Split) -> tuple[int, int]:
         """For a data set: samples per forward pass, and samples whose outputs are kept at a time."""
@@ -428,11 +428,11 @@ class EvaluationModel:
         self.module = nodes.template.eval()
         self.parameters = list_trainable_parameters(self.module)
         self._row: torch.Tensor | None = None
-        self._has_small_batches = choose_eval_batch_size(self.module, nodes.recipe.batch_size) is not None
+        self._has_small_batches = choose_eval_batch_size(self.module, nodes.config.batch_size) is not None
         self.initial_attributes = read_attributes(self.module)
         self._node_specific: set[str] = set()  # buffers that may differ from those on other ranks
         self._non_torch_rngs = NonTorchRngs()
-        self._seeds_other_rngs = nodes.recipe.user_code and not Problem(nodes.task).loads_batches  # loading seeds them
+        self._seeds_other_rngs = nodes.config.user_code and not Problem(nodes.task).loads_batches  # loading seeds them
         self._streams: dict[int, tuple[torch.Generator, torch.Tensor]] = {}
         self._initial_slots = list_buffer_slots(self.module)
         self.initial_ties = find_tied_buffers(self.module)
@@ -523,7 +523,7 @@ class EvaluationModel:
 
     def move_to(self, row: torch.Tensor) -> None:
         """Sets the parameters to views into `row`; into a copy if the user's forward pass could change them."""
-        self._row = row = row.clone() if self.nodes.recipe.user_code and self.nodes.compiled is None else row
+        self._row = row = row.clone() if self.nodes.config.user_code and self.nodes.compiled is None else row
         for p, view in zip(self.parameters, self.nodes.layout.views(row), strict=True):
             p.data = view
 
@@ -549,7 +549,7 @@ class EvaluationModel:
                 self._clear_buffers(name for name in names if name in own and name not in combined)
                 restore_buffers(self.module, combined)
                 self.partial_ties |= find_partial_ties(self.nodes)
-        if self.nodes.recipe.user_code:
+        if self.nodes.config.user_code:
             hosted = read_hosted_attributes(self.nodes)
             chosen = [hosted[source - self.nodes.ids.start]] if source in self.nodes.ids else []
             restore_attributes(self.module, all_gather_json(self.world, chosen)[0])
@@ -595,14 +595,14 @@ class EvaluationModel:
         """A context in which random numbers depend only on the piece of data, not on the evaluation or the process."""
         note_progress()  # every batch of an evaluation passes here
         if piece not in self._streams:
-            stream = generator(self.nodes.recipe.seed, None, f"evaluation {piece}", self.world.device)
+            stream = generator(self.nodes.config.seed, None, f"evaluation {piece}", self.world.device)
             self._streams[piece] = stream, stream.get_state()
         stream, state = self._streams[piece]
-        recipe = self.nodes.recipe
+        config = self.nodes.config
         with self.borrow_rngs():
             if self._seeds_other_rngs:
-                self._non_torch_rngs.seed(stream_key(recipe.seed, None, "evaluation")[0] + piece)
-            with recipe.drawing(stream.set_state(state)), self.observe_pass() if piece >= 0 else nullcontext():
+                self._non_torch_rngs.seed(stream_key(config.seed, None, "evaluation")[0] + piece)
+            with config.drawing(stream.set_state(state)), self.observe_pass() if piece >= 0 else nullcontext():
                 yield
 
     def _find_changed_buffers(

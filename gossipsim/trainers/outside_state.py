@@ -26,12 +26,7 @@ from gossipsim.spec.given import find_object_paths
 from gossipsim.spec.introspection.log_variables import list_logs
 from gossipsim.spec.introspection.outside_changes import ModelTensors, OutsideTensors, SharedNumbers
 from gossipsim.trainers.plain_tensors import PlainTensorWatch
-from gossipsim.utils.named_warnings import (
-    WarningText,
-    read_summary_warnings,
-    to_run_message,
-    to_summary_fields,
-)
+from gossipsim.utils.named_warnings import WarningText, read_summary_warnings, to_run_message, to_summary_fields
 from gossipsim.utils.trees import Tree
 from gossipsim.world.launcher import Emit
 
@@ -55,7 +50,7 @@ class StateWatch:
         self._run = run
         self._emit = emit
         self._warnings: list[str] = []
-        self._remaining_steps = OBSERVED_STEPS if nodes.recipe.user_code and len(nodes) else 0
+        self._remaining_steps = OBSERVED_STEPS if nodes.config.user_code and len(nodes) else 0
         self._changed_once: set[str] = set()
         self._plain_tensors: PlainTensorWatch | None = None
         self._evaluated_step = 0
@@ -120,7 +115,7 @@ class StateWatch:
 
     def gather_warnings(self) -> list[str]:
         """The warnings of all processes. Collective."""
-        if not self._nodes.recipe.user_code:
+        if not self._nodes.config.user_code:
             return []
         by_rank = self._nodes.world.all_gather_json(to_summary_fields(self._warnings))
         warnings = {text for fields in by_rank for text in read_summary_warnings(fields)}

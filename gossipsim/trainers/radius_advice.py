@@ -39,7 +39,7 @@ def _has_collapsed(model: nn.Module, moved: float) -> bool:
 
 
 def _advise_radius(nodes: Nodes) -> str:
-    model = nodes.recipe.initial_model(0, nodes.world.device)
+    model = nodes.config.initial_model(0, nodes.world.device)
     trainable = [(name, p.detach()) for name, p in model.named_parameters() if p.requires_grad]
     norms = [
         (Place.of(name, model), ball, float(ball.norm(p.double())))

@@ -275,7 +275,7 @@ class RecordWriter:
             record[WITHIN_ROUND] = True
         record |= self.evaluator.all_metrics(state, local_metrics)
         self.callbacks.add_metrics(record)
-        if nodes.recipe.privacy is not None:
+        if nodes.config.privacy is not None:
             record["epsilon"] = nodes.epsilon()
         record |= {"bytes_sent": mix.traffic.bytes_sent, "messages": mix.traffic.messages}
         if mix.clock is not None:

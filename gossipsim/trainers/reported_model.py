@@ -156,7 +156,7 @@ class ReportedModel:
         """Copies of the averaged model's buffers, and of those frozen parameters that training has changed."""
         self.model.load_mean_buffers(self.mask, self._first_present_node)
         layout = self.nodes.layout
-        initial = layout.buffers_of(self.nodes.recipe.initial_model(0, self.world.device)) if layout.frozen else {}
+        initial = layout.buffers_of(self.nodes.config.initial_model(0, self.world.device)) if layout.frozen else {}
         buffers = layout.buffers_of(self.model.module)
         unchanged = layout.frozen - find_unequal({name: initial[name] for name in layout.frozen}, [buffers])
         return {name: value.to("cpu", copy=True) for name, value in buffers.items() if name not in unchanged}
@@ -164,7 +164,7 @@ class ReportedModel:
     def changed_attributes(self) -> dict[str, torch.Tensor]:
         """The numeric attributes of modules that training has changed, (N,) each, by their names in parameters.npz."""
         by_node = (
-            all_gather_json(self.world, read_hosted_attributes(self.nodes)) if self.nodes.recipe.user_code else [{}]
+            all_gather_json(self.world, read_hosted_attributes(self.nodes)) if self.nodes.config.user_code else [{}]
         )
         columns = {name: [attributes.get(name, value) for attributes in by_node] for name, value in by_node[0].items()}
         return {

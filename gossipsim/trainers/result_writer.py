@@ -134,7 +134,7 @@ class ResultWriter:
     def _describe_batches(self) -> dict[str, Any]:
         """The field on the batches of evaluations, if the user's code may depend on their size. Collective."""
         run = self._run
-        if self._status != "complete" or not (run.nodes.recipe.user_code and Problem(run.nodes.task).loads_batches):
+        if self._status != "complete" or not (run.nodes.config.user_code and Problem(run.nodes.task).loads_batches):
             return {}
         recorded = all_gather_json(run.nodes.world, list(run.recorder.last()))
         return {"eval_batches": describe_evaluation_batches(run.evaluator, recorded)}
@@ -228,7 +228,7 @@ class ResultWriter:
         if self._status == "diverged":
             return "worse than its start"
         run = self._run
-        start = run.nodes.recipe.initial_model(0, run.nodes.world.device).parameters()
+        start = run.nodes.config.initial_model(0, run.nodes.world.device).parameters()
         start_norm = math.hypot(*(float(p.detach().double().norm()) for p in start))
         regularizer = run.nodes.oracles.regularizer
         has_objective = regularizer is None or regularizer.has_value

@@ -61,7 +61,7 @@ class TrainObjective:
             return self._plan.shards
         count = math.ceil(samples / self._world.nodes)
         by_node = zip(self._plan.shards, self._nodes.ids, strict=True)
-        return [draw_subset(shard, count, self._nodes.recipe.seed, node) for shard, node in by_node]
+        return [draw_subset(shard, count, self._nodes.config.seed, node) for shard, node in by_node]
 
     def select_samples(self, *, is_last: bool) -> None:
         """Selects the samples of further evaluations: those of the last one, or of the earlier ones."""
@@ -82,7 +82,7 @@ class TrainObjective:
         G = torch.zeros_like(self._nodes.X) if gradient else None
         at_once = self._shards is self._plan.shards
         # A user's function may make only some processes leave the shortcut, so what is collective comes first.
-        may_disagree = self._world.size > 1 and self._nodes.recipe.user_code
+        may_disagree = self._world.size > 1 and self._nodes.config.user_code
         if may_disagree:
             self._reported.model_at(row)
         if at_once and (objectives := engine.compute_objectives(row, self._shards, self._chunk, G)) is not None:

@@ -36,7 +36,7 @@ def test_change_is_found_at_its_step_with_few_meetings(checksum, is_foreseen, ma
         return np.array([table[0].tolist(), [BATCH_SIZE] + [USUAL_SHAPE] * (table.shape[1] - 1)])
 
     meetings = []
-    context = SimpleNamespace(ids=range(1), recipe=SimpleNamespace(has_loaders=False))
+    context = SimpleNamespace(ids=range(1), config=SimpleNamespace(has_loaders=False))
     world = SimpleNamespace(size=2, transport=SimpleNamespace(group=object()), share_numbers=share_numbers)
     engine = SimpleNamespace(describe_batches=describe_batches)
     check = BatchShapeCheck(context, world, may_switch=may_switch)

@@ -324,7 +324,7 @@ def test_a_changed_global_variable_switches_to_the_loop(settings, monkeypatch):
 @pytest.mark.parametrize("model", [linear, mlp])
 def test_a_global_hook_switches_to_the_loop(model, request):
     def register_hook(nodes):
-        if nodes.step == 2 and nodes.recipe.engine == "auto":
+        if nodes.step == 2 and nodes.config.engine == "auto":
             request.addfinalizer(nn.modules.module.register_module_forward_hook(lambda _, x, y: y / y.norm()).remove)
 
     assert compare_with_loop(register_hook, model=model)[1].endswith("(from step 3)")
@@ -400,6 +400,6 @@ def test_nodes_use_the_engine_that_they_are_given():
     selected = build_nodes("loop")
     shards = [selected.batches.shard(k) for k in range(4)]
     train = selected.engine._context.train.as_tensors()
-    given = Nodes(World(4), selected.task, replace(selected.recipe, engine="auto"), shards, train, engine=Ascending)
+    given = Nodes(World(4), selected.task, replace(selected.config, engine="auto"), shards, train, engine=Ascending)
     assert torch.equal(given.grad(), -selected.grad())
     assert given.engine_choice == "loop: given"

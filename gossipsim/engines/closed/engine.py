@@ -131,7 +131,7 @@ class ClosedFormEngine(StackedEngine):
         """The next batches of all nodes."""
         sizes, batches = zip(*map(self._context.batches.next_each, self._equal_batches), strict=True)
         index = batches[0] if len(batches) == 1 else torch.cat(batches)
-        if self._context.recipe.has_loaders:
+        if self._context.config.has_loaders:
             return torch.from_numpy(np.concatenate([[0], *sizes]).cumsum()), index
         return self._usual_starts, index
 

@@ -107,14 +107,14 @@ class LinearProblem:
         return LinearProblem(kernel, (inputs[samples], targets[samples])), torch.arange(len(samples))
 
 
-def find_linear_kernel(recipe: NodeConfig, task: Task, train: Data) -> LinearKernel | Refusal:
+def find_linear_kernel(config: NodeConfig, task: Task, train: Data) -> LinearKernel | Refusal:
     """The kind of problem that a run's nodes solve, or why it is not supported. Identical on every process."""
     inputs = train[0]
     if type(inputs) not in (torch.Tensor, SparseRows):
         return Refusal("the samples are not in memory")
     if inputs.device.type != "cpu":
         return Refusal("it runs on CPUs only")
-    model = recipe.initial_model(0)
+    model = config.initial_model(0)
     name = type(model).__name__
     has_linear_modules = set(map(type, model.modules())) <= LINEAR_MODULES  # their subclasses may do anything
     may_be_linear = inputs.is_floating_point() and has_linear_modules
@@ -128,7 +128,7 @@ def find_linear_kernel(recipe: NodeConfig, task: Task, train: Data) -> LinearKer
     if (code := _select_kernel(form, inputs).of(inputs.dtype)) is None:
         return Refusal(f"machine code for {str(inputs.dtype).removeprefix('torch.')} is not available")
     kernel = LinearKernel(form, readout, code)
-    if not recipe.may_try_loss:
+    if not config.may_try_loss:
         return Refusal("the loss may have effects")
     agrees = _matches_autograd(LinearProblem(kernel, train), model, task, train)
     return kernel if agrees else Refusal("its gradients differ from PyTorch's")

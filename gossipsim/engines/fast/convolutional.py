@@ -138,21 +138,21 @@ _REPLACEMENTS: dict[Any, Callable[..., Tensor]] = {
 }
 
 
-def try_faster_kernels(recipe: NodeConfig, task: Task, train: Split) -> Refusal | None:
+def try_faster_kernels(config: NodeConfig, task: Task, train: Split) -> Refusal | None:
     """Why the faster kernels do not apply to a run, or None; the same on every process."""
-    reason = _compare_kernels(recipe, task, train)
+    reason = _compare_kernels(config, task, train)
     return None if reason is None else Refusal(reason)
 
 
-def _compare_kernels(recipe: NodeConfig, task: Task, train: Split) -> str | None:
-    models = iter_trial_models(recipe)
+def _compare_kernels(config: NodeConfig, task: Task, train: Split) -> str | None:
+    models = iter_trial_models(config)
 
     def differentiate(context: AbstractContextManager[object]) -> tuple[Tensor, Tensor]:
         model = next(models)
-        inputs, targets = build_trial_batch(recipe, task, train)
+        inputs, targets = build_trial_batch(config, task, train)
         with seeded(0, None, "trial"):
             with context:
-                loss = choose_trial_loss(recipe, task)(model(inputs), targets)
+                loss = choose_trial_loss(config, task)(model(inputs), targets)
             gradients = torch.autograd.grad(loss, list_trainable_parameters(model), materialize_grads=True)
         return loss.detach(), torch.cat([gradient.to_dense().reshape(-1) for gradient in gradients])
 

@@ -58,7 +58,7 @@ class CompiledEngine(StackedEngine):
         arguments = block.optimizer, block.parameters, self._context.layout, self._context.X[block.slice]
         if type(block.optimizer) in KERNEL_OPTIONS:
             return CompiledStep(*arguments)
-        if has_frank_wolfe_kernels(block.optimizer) and self._context.recipe.clip_grad_norm is None:
+        if has_frank_wolfe_kernels(block.optimizer) and self._context.config.clip_grad_norm is None:
             return CompiledFrankWolfe(*arguments)
         return None
 
@@ -151,7 +151,7 @@ class CompiledEngine(StackedEngine):
     ) -> Iterator[tuple[range, Mapping[str, Tensor], Batch]]:
         """(nodes, their rows of the tensors, their batch): the whole block, or single nodes if their batches differ."""
         self._draw_if_needed(block)
-        batches = block.node_batches if self._context.recipe.has_loaders else []
+        batches = block.node_batches if self._context.config.has_loaders else []
         if len({(inputs.shape, targets.shape) for inputs, targets in batches}) <= 1:
             yield block.rows, tensors, self._get_batch(block)
             return
@@ -197,7 +197,7 @@ class CompiledLoopEngine(LoopEngine):
         self._models = [node.model for node in self._nodes]
         self._watches = [] if self._is_shared else list(map(ModelWatch, self._models))
         self._kernel_step = None
-        if self._is_shared and HAS_FUSED_ROUNDING and context.recipe.clip_grad_norm is None:
+        if self._is_shared and HAS_FUSED_ROUNDING and context.config.clip_grad_norm is None:
             first = self._nodes[0]
             if type(first.optimizer) is torch.optim.SGD:  # the kernel of Adam has other last bits than PyTorch
                 self._kernel_step = CompiledStep(first.optimizer, first.parameters, context.layout, context.X)
@@ -210,11 +210,11 @@ class CompiledLoopEngine(LoopEngine):
             model = node.model
         else:
             node = self._nodes[0].copy_with_own_state(node_id)
-            if context.recipe.init == "same":
+            if context.config.init == "same":
                 context.X[k] = context.X[0]
             else:
-                model = context.recipe.initial_model(context.keys[k])
-        if model is not None and context.recipe.init == "independent":
+                model = context.config.initial_model(context.keys[k])
+        if model is not None and context.config.init == "independent":
             if describe_structure(model) != self._structure:
                 raise Unstackable(UNEQUAL_MODELS)
             if model is not node.model:
@@ -223,7 +223,7 @@ class CompiledLoopEngine(LoopEngine):
 
     @cached_property
     def _structure(self) -> Hashable:
-        return describe_structure(self._context.recipe.initial_model(0))
+        return describe_structure(self._context.config.initial_model(0))
 
     def separate_nodes(self, reason: str) -> None:
         if not self._is_shared:
@@ -397,7 +397,7 @@ def _backpropagate_nodes(
 
     def loss(k: int, outputs: Tensor, targets: Tensor) -> Tensor:
         context.seed_late_draws(rows[k])
-        with AttachNodeId(context.ids[rows[k]]), context.recipe.drawing(stream(k)):
+        with AttachNodeId(context.ids[rows[k]]), context.config.drawing(stream(k)):
             try:
                 return context.loss_fn(outputs, targets)
             except Exception as error:

@@ -314,7 +314,7 @@ def _draw_dropout_mask(mask: Mask, inputs: Tensor, stream: Callable[[int], torch
 
 
 def compile_model(
-    recipe: NodeConfig, code: CodeReport, task: Task, train: Split, min_autograd_products: float
+    config: NodeConfig, code: CodeReport, task: Task, train: Split, min_autograd_products: float
 ) -> CompiledModel | Refusal:
     """The compiled network of a run, or why there is none; the same on every process.
 
@@ -325,7 +325,7 @@ def compile_model(
     """
     try:
         with seeded(0, None, "trace"):
-            return _compile_and_check(recipe, code, task, train, min_autograd_products)
+            return _compile_and_check(config, code, task, train, min_autograd_products)
     except Unsupported as reason:
         return Refusal(str(reason))
     except NotCompiled:
@@ -335,26 +335,26 @@ def compile_model(
 
 
 def _compile_and_check(
-    recipe: NodeConfig, code: CodeReport, task: Task, train: Split, min_autograd_products: float
+    config: NodeConfig, code: CodeReport, task: Task, train: Split, min_autograd_products: float
 ) -> CompiledModel:
-    inputs, targets = _require_tensors(train, recipe.dtype)
-    trial_inputs, trial_targets = build_trial_batch(recipe, task, train)
-    batch_size = min(recipe.batch_size or len(inputs), MAX_COMPILED_BATCH)
-    models = iter_trial_models(recipe)
+    inputs, targets = _require_tensors(train, config.dtype)
+    trial_inputs, trial_targets = build_trial_batch(config, task, train)
+    batch_size = min(config.batch_size or len(inputs), MAX_COMPILED_BATCH)
+    models = iter_trial_models(config)
     model = next(models)
     training = trace_model(model, code, trial_inputs[0], batch_size)
     evaluation = trace_model(next(models).eval(), code, inputs[0], batch_size)
     if any(isinstance(layer, Dropout) for layer in evaluation.layers):
         raise Unsupported("it applies dropout in evaluations")
     shape = tuple(model(trial_inputs.clone()).shape[1:])
-    loss_fn = choose_trial_loss(recipe, task)
+    loss_fn = choose_trial_loss(config, task)
 
     def fits_targets(loss: ClosedForm | Criterion) -> bool:
         return all(accepts_targets(loss, labels, len(labels), shape) for labels in (targets, trial_targets))
 
     form = None
     criterion = None
-    if not recipe.loss and recipe.may_try_loss and not find_edited_loss(task):
+    if not config.loss and config.may_try_loss and not find_edited_loss(task):
         form = get_closed_form(task, math.prod(shape))
         criterion = get_criterion(task)
     if form is not None and not fits_targets(form):
@@ -363,7 +363,7 @@ def _compile_and_check(
         raise Unsupported("the task has a regularizer")
 
     training = _mark_probabilities(training, form or criterion)
-    network = CompiledModel(training, evaluation, RowLayout(model).d, recipe.dtype, form)
+    network = CompiledModel(training, evaluation, RowLayout(model).d, config.dtype, form)
     if form is None and criterion is not None:
         leaves_loss_to_autograd = network.is_basic and network.products >= min_autograd_products
         if not leaves_loss_to_autograd and network.accepts_criterion(criterion) and fits_targets(criterion):

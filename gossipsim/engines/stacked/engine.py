@@ -85,7 +85,7 @@ class StackedEngine(Engine):
         self.gradient_evals = 0
         self.blocks: list[Block] = []
         for rows in block_ranges:
-            model = context.recipe.initial_model(context.keys[0]).to(context.X.device)
+            model = context.config.initial_model(context.keys[0]).to(context.X.device)
             self.blocks.append(Block(context, rows, model))
         self._has_no_buffers = not any(any(block.buffer_slots) for block in self.blocks[:1])
         self._initialize_rows()
@@ -126,7 +126,7 @@ class StackedEngine(Engine):
 
     def _has_unequal_batches(self) -> bool:
         """Whether DataLoaders give the nodes of a block different batch sizes, as at the end of a pass."""
-        if not self._context.recipe.has_loaders:
+        if not self._context.config.has_loaders:
             return False
         for block in self.blocks:
             self._draw_if_needed(block)
@@ -275,14 +275,14 @@ class StackedEngine(Engine):
         context = self._context
         if any(buffer.is_floating_point() for buffer in self.blocks[0].shell.model.buffers()):
             for block in self.blocks:
-                models = (context.recipe.initial_model(context.keys[k]) for k in block.rows)
+                models = (context.config.initial_model(context.keys[k]) for k in block.rows)
                 block.set_buffers([dict(model.named_buffers()) for model in models])
-        if context.recipe.init == "same":
+        if context.config.init == "same":
             context.X[:] = self.blocks[0].start
             return
-        structure = describe_structure(context.recipe.initial_model(0))
+        structure = describe_structure(context.config.initial_model(0))
         for k, key in enumerate(context.keys):
-            model = context.recipe.initial_model(key)
+            model = context.config.initial_model(key)
             if describe_structure(model) != structure:
                 raise Unstackable(UNEQUAL_MODELS)
             parameters = [p.detach().to(context.X.device) for p in list_trainable_parameters(model)]
@@ -303,7 +303,7 @@ class StackedEngine(Engine):
             streams.setdefault(stream, stream.get_state())
             return global_stream(stream)
 
-        is_requested = self._context.recipe.engine == "stacked"  # then an error ends the run
+        is_requested = self._context.config.engine == "stacked"  # then an error ends the run
         reset_buffers = _save_buffers(() if is_requested else block.buffer_slots)
         try:
             yield use_node_stream
@@ -388,7 +388,7 @@ class StackedEngine(Engine):
     ) -> torch.Tensor:
         """The loss of each of a block's nodes."""
         context, (inputs, targets) = self._context, batch
-        with self._forbid_random_draws(), context.recipe.casting(context.X.device), draw_per_node(use_node_stream):
+        with self._forbid_random_draws(), context.config.casting(context.X.device), draw_per_node(use_node_stream):
             block.shell.set_parameters([Stacked(p) for p in leaves])
             loss = context.loss_fn(block.shell.model(Stacked(inputs)), Stacked(targets))
             if context.regularizer is not None:
@@ -444,7 +444,7 @@ class StackedEngine(Engine):
         context = self._context
         with global_stream(stream), context.borrow_rngs():
             yield
-            has_drawn = context.recipe.user_code and context.non_torch_rngs.has_changed()
+            has_drawn = context.config.user_code and context.non_torch_rngs.has_changed()
         if has_drawn or not torch.equal(stream.get_state(), before):
             raise Unstackable("the model or its loss draws random numbers")
 
@@ -454,7 +454,7 @@ class StackedEngine(Engine):
         self._context.finiteness.mark_non_finite(rows, cause)
 
     def _clip_and_step(self, block: Block, gradients: Gradients) -> None:
-        if (max_norm := self._context.recipe.clip_grad_norm) is not None:
+        if (max_norm := self._context.config.clip_grad_norm) is not None:
             gradients = _clip_gradients(gradients, max_norm)
         present = [gradient for gradient in gradients if gradient is not None] if self._needs_finite else []
         X = self._context.X[block.slice]
@@ -501,7 +501,7 @@ class Block:
         self.rows = rows
         self.slice = slice(rows.start, rows.stop)
         model_parameters = list_trainable_parameters(model)
-        self.optimizer, self.scheduler = context.recipe.optimizer(model)
+        self.optimizer, self.scheduler = context.config.optimizer(model)
         self.start = torch.cat([p.detach().reshape(-1) for p in model_parameters])  # an optimizer may have projected it
         views = context.layout.stacked_views(context.X[self.slice])
         self.columns: list[torch.Tensor] = []  # on a GPU: the memory of the parameters, (rows, entries) each
@@ -644,7 +644,7 @@ def predict_batch_sizes(context: EngineContext, steps: int = 1000) -> NDArray[np
 
 def plan_blocks(context: EngineContext) -> Iterator[range]:
     """Divides the hosted nodes into blocks of at most :func:`get_block_bytes`, with equal batch sizes in each."""
-    model = context.recipe.initial_model(0, context.X.device).eval()
+    model = context.config.initial_model(0, context.X.device).eval()
     inputs = context.train.take_inputs(slice(int(predict_batch_sizes(context).max(initial=1))))
     node_bytes = context.layout.d * context.X.element_size() + ACTIVATION_COPIES * _measure_layer_bytes(model, inputs)
     return split_into_blocks(context.batches.sizes, get_block_bytes(context.X.device) // max(node_bytes, 1))

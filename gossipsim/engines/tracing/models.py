@@ -106,7 +106,7 @@ class ModelTraces:
         results = trace.run(self._nodes[k].row, self._states[k], batch, context.streams.of("model", k))
         if results is not None:
             trace.write_state(self._states[k])
-            if context.recipe.user_code:  # a plain pass seeds numpy.random, and a later one may need the same numbers
+            if context.config.user_code:  # a plain pass seeds numpy.random, and a later one may need the same numbers
                 draw_seed(context.streams.of(LATE_DRAWS, k))
         return results
 
@@ -172,7 +172,7 @@ class ModelTraces:
 
     @cached_property
     def _spare_model(self) -> nn.Module:
-        model = self._context.recipe.initial_model(self._context.keys[0])
+        model = self._context.config.initial_model(self._context.keys[0])
         disable_rnn_flattening(model)  # as on the nodes
         if {describe_structure(model)} != self._structures:
             raise Untraceable("the models of the nodes differ in more than their parameters")
@@ -187,7 +187,7 @@ class ModelTraces:
         elif not self._has_checked_values and (change := self._find_common_change()):
             self.stop(change)
         # The user's optimizer can run between the passes of two nodes.
-        self._has_checked_values = not self._context.recipe.user_optimizer
+        self._has_checked_values = not self._context.config.user_optimizer
         return self.obstacle is None
 
     def _find_common_change(self) -> str | None:

@@ -4,7 +4,7 @@ Traffic and simulated time are counted by the code that counts them in a run, so
 A rehearsal has all nodes in one process, with the least detail that works:
 
     shapes       rows without values, which take no memory. A strategy that reads a value fails.
-    values       rows that follow a dummy objective; see :mod:`gossipsim.engines.rehearsal_engines`. Only for small runs.
+    values       rows that follow a dummy objective, for small runs; see :mod:`gossipsim.engines.rehearsal_engines`.
     optimizers   the same with each node's optimizer, and so with the real learning rates.
 
 A rehearsal depends only on the run, so all ranks get the same result without communicating.

@@ -173,15 +173,15 @@ def _describe_remedy(run: Run, problem: str) -> str:
 
 
 def _load_model(run: Run, rows: Iterator[torch.Tensor], arrays: Arrays, node: int | None) -> nn.Module:
-    recipe, model = build_verified_model(run)
-    if node and recipe.init == "independent":
-        model = recipe.initial_model(node)
+    config, model = build_verified_model(run)
+    if node and config.init == "independent":
+        model = config.initial_model(node)
     forget_original(model)
     byzantine = set(run.spec["network"].get("byzantine", {}).get("nodes", ()))
     nodes = [k for k in range(run.summary["nodes"]) if k not in byzantine] if node is None else [node]
     layout = RowLayout(model)
     if node is None:
-        buffers = _average_buffers(recipe, model, arrays, np.isin(np.arange(run.summary["nodes"]), nodes))
+        buffers = _average_buffers(config, model, arrays, np.isin(np.arange(run.summary["nodes"]), nodes))
     else:
         buffers = read_node_buffers(arrays, node)
     row = _average_rows(rows, set(nodes))
@@ -203,22 +203,22 @@ def _average_rows(rows: Iterator[torch.Tensor], nodes: set[int]) -> torch.Tensor
 
 
 def build_verified_model(run: Run) -> tuple[NodeConfig, nn.Module]:
-    """The recipe of a run, and the initial model of node 0. Raises ValueError if that is not the model of the run."""
-    recipe, input_shape = _rebuild_recipe(run, without=("augment", "callbacks", "initial"))
-    model = recipe.initial_model(0)
+    """The config of a run, and the initial model of node 0. Raises ValueError if that is not the model of the run."""
+    config, input_shape = _rebuild_config(run, without=("augment", "callbacks", "initial"))
+    model = config.initial_model(0)
     if RowLayout(model).frozen and (initial := run.spec["trainer"]["params"].get("initial")):
         _check_unchanged(run, initial)
-        recipe, _ = _rebuild_recipe(run, without=("augment", "callbacks"))
-        model = recipe.initial_model(0)
+        config, _ = _rebuild_config(run, without=("augment", "callbacks"))
+        model = config.initial_model(0)
     if RowLayout(model).d != run.summary.get("parameters") and skips_tied_layers(model):
-        recipe = replace(recipe, model=partial(_build_with_tied_adapters, recipe.model), base=FrozenBase())
-        model = recipe.initial_model(0)
+        config = replace(config, model=partial(_build_with_tied_adapters, config.model), base=FrozenBase())
+        model = config.initial_model(0)
     if changed := find_model_change(model, input_shape, read_inputs(run.directory)):
         raise ValueError(
             f"the model has changed since the run, in its {changed}; restore the code, variables and files that it is "
             "built from. run.parameters() has the trained weights"
         )
-    return recipe, model
+    return config, model
 
 
 def _build_with_tied_adapters(build: Callable[[], nn.Module]) -> nn.Module:
@@ -230,17 +230,17 @@ def _build_with_tied_adapters(build: Callable[[], nn.Module]) -> nn.Module:
         ADAPTS_TIED_LAYERS.reset(token)
 
 
-def _average_buffers(recipe: NodeConfig, model: nn.Module, arrays: Arrays, mask: Mask) -> dict[str, torch.Tensor]:
+def _average_buffers(config: NodeConfig, model: nn.Module, arrays: Arrays, mask: Mask) -> dict[str, torch.Tensor]:
     """The buffers and frozen parameters of the averaged model, as in its evaluations. `model` is untrained."""
     layout = RowLayout(model)
     by_node = [read_node_buffers(arrays, node) for node in range(len(mask))]
     names = set().union(*by_node)
-    is_independent = recipe.init == "independent" and len(mask) > 1
+    is_independent = config.init == "independent" and len(mask) > 1
     if is_independent:
         names |= layout.frozen
     for node, buffers in enumerate(by_node):
         if unchanged := (names & layout.frozen) - buffers.keys():  # these are not stored
-            initial = layout.buffers_of(recipe.initial_model(node) if is_independent else model)
+            initial = layout.buffers_of(config.initial_model(node) if is_independent else model)
             buffers.update({name: initial[name] for name in unchanged})
     return combine_buffers(World(len(mask)), by_node, sorted(names), None if mask.all() else mask)
 
@@ -266,7 +266,7 @@ def _find_origins(run: Run) -> Origins:
     return Origins({(): Anchor(JsonSource(str(run.directory / RUN_RECORD), run.spec))})
 
 
-def _rebuild_recipe(run: Run, without: tuple[str, ...]) -> tuple[NodeConfig, Any]:
+def _rebuild_config(run: Run, without: tuple[str, ...]) -> tuple[NodeConfig, Any]:
     """How the models of a run were built, and the shape of their inputs.
 
     Args:
@@ -282,8 +282,8 @@ def _rebuild_recipe(run: Run, without: tuple[str, ...]) -> tuple[NodeConfig, Any
     models = _rebuild_factory(spec, trainer, run.summary)
     config = TrainerConfig.of(trainer)
     optimizer = partial(build_node_optimizer, spec.optimizer)
-    recipe = NodeConfig(models.build_model, optimizer, spec.seed, dtype=config.dtype, init=config.init)
-    return recipe, models.task.input_shape
+    node_config = NodeConfig(models.build_model, optimizer, spec.seed, dtype=config.dtype, init=config.init)
+    return node_config, models.task.input_shape
 
 
 def rebuild_spec(run: Run, changes: Mapping[str, Any]) -> RunSpec:

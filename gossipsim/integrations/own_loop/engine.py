@@ -132,7 +132,7 @@ class UserLoopEngine(LoopEngine):
 
     def __init__(self, context: EngineContext, parameters: UserParameters) -> None:
         self._parameters = parameters
-        model = context.recipe.initial_model(0)
+        model = context.config.initial_model(0)
         values = [p.data for p in model.parameters() if p.requires_grad]
         self._strides = [torch.empty_like(value, device="meta").stride() for value in values]  # such as channels_last
         self._is_contiguous = all(value.is_contiguous() for value in values)

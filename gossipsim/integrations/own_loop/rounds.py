@@ -75,11 +75,11 @@ class Rounds:
         algorithm = replace(setup.algorithm, network=network)
         self._parameters = parameters = setup.parameters
         model, optimizer = parameters.row_model, setup.optimizer
-        recipe = _GivenNode(lambda: model, lambda _: (optimizer, None), algorithm.seed, dtype=parameters.dtype)
+        config = _GivenNode(lambda: model, lambda _: (optimizer, None), algorithm.seed, dtype=parameters.dtype)
         parameters.copy_to_row()
         shard = torch.arange(setup.settings.samples or 1, device="cpu")
         engine = partial(UserLoopEngine, parameters=parameters)
-        self.nodes = _OwnNodes(world, cast(Any, None), recipe, [shard], None, engine=engine)
+        self.nodes = _OwnNodes(world, cast(Any, None), config, [shard], None, engine=engine)
         if parameters.mirror is not None and not parameters.is_sharded:  # the sets belong to the user's parameters
             self.nodes.oracles = Oracles(None, setup.model, optimizer)
         self.engine = cast(UserLoopEngine, self.nodes.engine)
@@ -291,7 +291,7 @@ class Rounds:
 
 @dataclass(frozen=True)
 class _GivenNode(NodeConfig):
-    """The recipe of a node that exists already."""
+    """The config of a node that exists already."""
 
     def initial_model(self, key: int, device: torch.device | None = None) -> nn.Module:
         return self.model()

@@ -53,7 +53,7 @@ class GlobalDraws:
     @contextmanager
     def seed(self, nodes: Nodes, round_: int) -> Iterator[None]:
         """A context in which the global generators on the CPU depend only on the run's seed and the round."""
-        seed = (stream_key(nodes.recipe.seed, None, "strategy")[0] + round_) % 2**64
+        seed = (stream_key(nodes.config.seed, None, "strategy")[0] + round_) % 2**64
         with self._non_torch_rngs, global_stream(self._stream.manual_seed(seed)):
             self._non_torch_rngs.seed(seed)
             yield

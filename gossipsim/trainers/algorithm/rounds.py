@@ -49,8 +49,8 @@ def connect(
 ) -> Mix:
     """Builds the `Mix` of these nodes, and charges their work to its clock if compute time is simulated. Collective."""
     compress = None if compressor is None else nodes.make_compression(compressor)
-    from_differences = needs_differences(nodes.template_optimizer, nodes.recipe.dtype)
-    seed = nodes.recipe.seed
+    from_differences = needs_differences(nodes.template_optimizer, nodes.config.dtype)
+    seed = nodes.config.seed
     mix = Mix(nodes.world, network, links, seed, compress, byzantine=byzantine, from_differences=from_differences)
     mix.model_bytes = row_bytes(nodes.X)
     mix.uniform = nodes.draw_uniform

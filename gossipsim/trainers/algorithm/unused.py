@@ -86,7 +86,7 @@ def _warn_local_update(
 ) -> Iterator[str]:
     name = runner.name
     nodes = runner.nodes
-    if nodes.recipe.privacy is not None and "grad" not in used:
+    if nodes.config.privacy is not None and "grad" not in used:
         yield explain_no_effect("trainer.params.privacy", f"{name} takes no gradient", "privacy")
 
     if "apply" in used and is_built_in(runner.strategy):
