@@ -41,7 +41,7 @@ LOSS_PARTS: Mapping[str, DigestsByPath] = {
             "evaluate": "9966e480",
             "_is_whole": "e4d12e66",
             "_evaluate_on": "3436dcfc",
-            "_average": "2de0d4ed",
+            "_average": "ff8ba155",
         },
         "functions:_GivenGradient": {"forward": "4fdcd6fd", "backward": "eff92950"},
     },
