@@ -156,7 +156,9 @@ function splitForPaper(table) {
   whole.remove();
   const firstNumber = heads.findIndex((head) => head.classList.contains("number"));
   const labels = firstNumber < 0 ? heads.length : firstNumber;
-  const labelWidth = Math.min(PAPER / 2, widths.slice(0, labels).reduce((sum, width) => sum + width, 0)); // they can wrap
+  const wordsWidth = widths.slice(0, labels).reduce((sum, width) => sum + width, 0);
+  const labelWidth = Math.min(PAPER / 2, wordsWidth);
+  parts.classList.toggle("breaks-words", wordsWidth > labelWidth);
   let start = labels;
   do {
     let end = start + 1, used = labelWidth + widths[start];
