@@ -363,7 +363,8 @@ def _style_to_json(style: Style) -> dict[str, Any]:
 def _build_filters(cells: Sequence[Cell]) -> list[Filter]:
     """A filter for each setting in which the cells differ."""
     grid = build_grid(cells)
-    return [Filter(grid.shorten(path), path, grid) for path in ("optimizer", *grid.paths) if grid.count([path]) > 1]
+    paths = [path for path in ("optimizer", *grid.paths) if grid.count([path]) > 1]
+    return [Filter(grid.cells[0].name_label(grid.shorten(path)), path, grid) for path in paths]
 
 
 def _tag_cell(cell: Cell, filters: Sequence[Filter]) -> list[int]:

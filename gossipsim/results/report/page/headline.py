@@ -301,16 +301,20 @@ def _add_standings(headline: Headline, opening: Opening, standings: Sequence[Sta
 
 def _list_corrections(effects: Sequence[Effect], standings: Sequence[Standing], metric: str) -> Iterator[str]:
     """The doubts of the tests of settings about a lead that is significant by itself."""
-    duels = [standing.duel for standing in standings if standing.ranking_metric == metric]
-    leads = {(id(duel.best), id(duel.rival)) for duel in duels if duel and duel.doubt is None}
     for effect in effects:
         pairs = {(id(margin.better), id(margin.worse)) for margin in effect.tests.margins}
-        if effect.significant is None and leads & pairs:
-            seeds = min(len(duel.best.complete) for duel in duels if duel)
-            yield (
-                f"The lead is significant by itself, but {seeds} seeds are too few to be sure among "
-                f"the {format_count(effect.tests.pairs, 'pair')} that differ in {effect.setting}."
-            )
+        for standing in standings:
+            duel = standing.duel
+            if effect.significant or duel is None or duel.doubt or standing.ranking_metric != metric:
+                continue
+            if (id(duel.best), id(duel.rival)) in pairs:
+                place = f" ({standing.condition})" if standing.condition else ""
+                yield (
+                    f"The lead over {standing.name_method(duel.rival)}{place} is significant by itself, but "
+                    f"{len(duel.best.complete)} seeds are too few to be sure among the "
+                    f"{format_count(effect.tests.pairs, 'pair')} that differ in {effect.setting}."
+                )
+                break
 
 
 def _describe_test(effect: Effect, total: int) -> str:
