@@ -1,6 +1,7 @@
 """A report can be sent to others without the folders of its author."""
 
 import json
+import re
 from dataclasses import replace
 
 import pytest
@@ -25,11 +26,11 @@ def test_page_has_no_absolute_path(tmp_path):
     grid = {"network.topology.params.path": list(map(str, files))}
     trainer = {"steps": 1, "engine": "loop"}
     settings = config(optimizer="SGD", topology="edge_list", trainer=trainer, grid=grid, workflow=str(tmp_path / "wf"))
-    write_json(tmp_path / "sweep.json", settings)
+    write_json(tmp_path / "sweep.json", settings | {"strategy": "FedAvg"})
     page = build(gs.run(tmp_path / "sweep.json"), figures=False).read_text()
     assert str(tmp_path)[:10] not in page  # labels are cut off
     assert "second.txt" in page
-    assert page.count("SGD has no lr") == 1
+    assert len(re.findall(r"<li>sweep\.json:\d+: [^<]*has no effect", page)) == 1
 
 
 def test_figure_has_the_key_but_not_the_command(tmp_path):
