@@ -72,7 +72,9 @@ async function rasterize(address) {
   await image.decode();
   const [width, height] = [image.width, image.height].map((pixels) => Math.round((pixels * PRINT_DPI) / CSS_DPI));
   const canvas = Object.assign(document.createElement("canvas"), { width, height });
-  canvas.getContext("2d").drawImage(image, 0, 0, width, height);
+  const context = Object.assign(canvas.getContext("2d"), { fillStyle: "#fff" });
+  context.fillRect(0, 0, width, height); // the drawing may not cover the last pixels
+  context.drawImage(image, 0, 0, width, height);
   return URL.createObjectURL(await new Promise((resolve) => canvas.toBlob(resolve)));
 }
 for (const button of document.querySelectorAll("figure .export")) {
