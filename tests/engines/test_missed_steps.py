@@ -7,12 +7,12 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from gossipsim.engines.fast.objectives import ShardObjectives
 from torch import nn
 from torch.optim import SGD, Adagrad, Adam, lr_scheduler
 
 import gossipsim as gs
 from gossipsim import testing
+from gossipsim.engines.fast.objectives import ShardObjectives
 from gossipsim.optim import Muon, StochasticFrankWolfe, constraints
 from tests import helpers
 from tests.engines.small import build_nodes, mlp
