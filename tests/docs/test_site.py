@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import html
-import importlib.util
 import inspect
 import os
 import re
 import subprocess
 import sys
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
 import gossipsim
+from docs import generate
+from docs.pages.algorithms import _shorten_sources
+from docs.pages.parts import KINDS, format_field, list_params, omit_shared_options
+from docs.pages.text import markdown
 from gossipsim import testing
 from gossipsim.mixing import Inbox, Mix
 from gossipsim.nodes import Nodes
@@ -23,16 +25,6 @@ from gossipsim.spec.config.builtin_parts import list_builtin_parts
 from gossipsim.spec.config.params_schema import build_params_schema
 from tests.architecture.public_names import list_documented_members
 from tests.docs.conftest import ROOT
-
-
-@pytest.fixture(scope="module")
-def generate() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("docs_generate", ROOT / "docs" / "generate.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +64,7 @@ def test_site_builds_and_fetches_nothing(site: Path) -> None:
         )
 
 
-def test_index_of_configs_is_up_to_date_and_links_to_every_experiment(generate: ModuleType) -> None:
+def test_index_of_configs_is_up_to_date_and_links_to_every_experiment() -> None:
     text = (ROOT / "configs/README.md").read_text()
     assert text == generate.builtin_experiments(), "run `python docs/generate.py`"
     targets = {ROOT / "configs" / link for link in re.findall(r"\]\((.+?)\)", text)}
@@ -81,18 +73,18 @@ def test_index_of_configs_is_up_to_date_and_links_to_every_experiment(generate: 
 
 
 @pytest.mark.slow
-def test_generated_pages_are_up_to_date(generate: ModuleType) -> None:
+def test_generated_pages_are_up_to_date() -> None:
     for name, text in generate.pages().items():
         assert (ROOT / "docs" / name).read_text() == text, f"docs/{name}: run `python docs/generate.py`"
 
 
-def test_references_list_every_part_with_its_params(generate: ModuleType) -> None:
+def test_references_list_every_part_with_its_params() -> None:
     parts = generate.parts()
-    for kind in ("strategy", *generate.KINDS):
+    for kind in ("strategy", *KINDS):
         if kind == "strategy":
             text = generate.algorithms().replace("\n## ", "\n### ")
         else:
-            text = parts.partition(f"\n## {generate.KINDS[kind]}\n")[2].partition("\n## ")[0]
+            text = parts.partition(f"\n## {KINDS[kind]}\n")[2].partition("\n## ")[0]
         for part in (part for part in list_builtin_parts(kind) if part.ours):
             assert f"`{part.path.rpartition('.')[0]}`" in text, part.path
             section = text.partition(f"### {part.name}\n")[2].partition("\n#")[0]
@@ -179,13 +171,13 @@ def test_metrics_reference_lists_every_field_of_snapshots(tmp_path: Path) -> Non
     assert set(re.findall(r"`(.+?)`", " ".join(first_cells))) == written
 
 
-def test_configuration_reference_lists_every_key(generate: ModuleType) -> None:
+def test_configuration_reference_lists_every_key() -> None:
     text = generate.configuration()
     for key in experiment_schema()["properties"]:
         assert f"- `{key}`" in text or f"- `{key}=" in text
 
 
-def test_commands_reference_lists_every_option(generate: ModuleType) -> None:
+def test_commands_reference_lists_every_option() -> None:
     import typer
 
     from gossipsim.cli import app
@@ -198,10 +190,10 @@ def test_commands_reference_lists_every_option(generate: ModuleType) -> None:
             assert param.name == "help" or f"`{param.opts[-1]}`" in section or f"`{param.name.upper()}`" in section
 
 
-def test_command_only_names_the_options_that_equal_those_of_its_relative(generate: ModuleType) -> None:
+def test_command_only_names_the_options_that_equal_those_of_its_relative() -> None:
     sections = {"run": ["- `a`: One.", "- `b`: Two."], "plan": ["- `a`: One.", "- `b`: Three."]}
-    assert generate._omit_shared_options("plan", sections) == ["- `b`: Three.", "- `a`: see [`run`](#run)."]
-    assert generate._omit_shared_options("run", sections) == sections["run"]
+    assert omit_shared_options("plan", sections) == ["- `b`: Three.", "- `a`: see [`run`](#run)."]
+    assert omit_shared_options("run", sections) == sections["run"]
 
 
 @pytest.mark.parametrize(
@@ -215,26 +207,26 @@ def test_command_only_names_the_options_that_equal_those_of_its_relative(generat
         ({"enum": ["a", "c"], "default": "a"}, '`k="a"` (`"a"`, `"c"`)'),
     ],
 )
-def test_entry_has_the_type_unless_default_or_text_show_it(generate: ModuleType, field, head) -> None:
-    assert generate._format_field("k", field, '"a" or "b".', is_required=False) == f'- {head}: "a" or "b".'
+def test_entry_has_the_type_unless_default_or_text_show_it(field, head) -> None:
+    assert format_field("k", field, '"a" or "b".', is_required=False) == f'- {head}: "a" or "b".'
 
 
-def test_part_links_to_the_first_one_with_the_same_long_entry(generate: ModuleType) -> None:
+def test_part_links_to_the_first_one_with_the_same_long_entry() -> None:
     entries = {"a": "- `a`: Short.", "b": "- `b`: " + "Long. " * 20}
     owners: dict[str, str] = {}
-    assert generate._list_params(entries, "first", owners) == [*entries.values(), ""]
-    assert generate._list_params(entries, "second", owners) == [entries["a"], "- `b`: see first.", ""]
+    assert list_params(entries, "first", owners) == [*entries.values(), ""]
+    assert list_params(entries, "second", owners) == [entries["a"], "- `b`: see first.", ""]
 
 
-def test_params_without_a_description_share_a_line(generate: ModuleType) -> None:
+def test_params_without_a_description_share_a_line() -> None:
     entries = {"a": "- `a=1`", "b": "- `b`: Text.", "c": "- `c`"}
-    assert generate._list_params(entries, "first", {}) == ["- `a=1`, `c`", "- `b`: Text.", ""]
+    assert list_params(entries, "first", {}) == ["- `a=1`, `c`", "- `b`: Text.", ""]
 
 
-def test_source_has_the_first_author_and_only_titles_that_cite_lacks(generate: ModuleType) -> None:
+def test_source_has_the_first_author_and_only_titles_that_cite_lacks() -> None:
     cited = 'Tang, Lian, Yan, Zhang and Liu, "D2: Decentralized Training over Decentralized Data", ICML 2018.'
     other = 'Li and Wu, "An Unknown Paper", ICML 2020.'
-    assert generate._shorten_sources(f"{cited} {other}") == f"Tang et al., ICML 2018. {other}"
+    assert _shorten_sources(f"{cited} {other}") == f"Tang et al., ICML 2018. {other}"
 
 
 def test_each_guide_ends_with_its_limits() -> None:
@@ -243,8 +235,8 @@ def test_each_guide_ends_with_its_limits() -> None:
         assert re.findall(r"^## (.+)", (ROOT / "docs" / name).read_text(), re.MULTILINE)[-1] == "Limits", name
 
 
-def test_markdown_converts_docstrings(generate: ModuleType) -> None:
+def test_markdown_converts_docstrings() -> None:
     text = (
         "A :class:`~gossipsim.data.IID` of x_i < 1, `a_b <`.\n\n    x_i <- W x\n\nSource: one.\n\nArgs:\n    x: hidden"
     )
-    assert generate.markdown(text) == "A `IID` of x\\_i &lt; 1, `a_b <`.\n\n    x_i <- W x\n\n**Source.** one."
+    assert markdown(text) == "A `IID` of x\\_i &lt; 1, `a_b <`.\n\n    x_i <- W x\n\n**Source.** one."
