@@ -19,6 +19,7 @@ import torch
 from threadpoolctl import ThreadpoolController
 
 from gossipsim.utils.freed_memory import release_freed_memory, warm_up_allocator
+from gossipsim.utils.memory_files import create_memory_file
 from gossipsim.utils.processes import read_process_state
 
 CHECK_SECONDS = 0.5
@@ -219,7 +220,7 @@ class CrashTraces:
     """
 
     def __init__(self) -> None:
-        self._file = os.memfd_create("gossipsim-stacks") if hasattr(os, "memfd_create") else None
+        self._file = create_memory_file("gossipsim-stacks")
 
     def enable(self) -> None:
         """Makes this process write its stack trace to the file, on a crash and on TRACE_SIGNAL."""

@@ -20,6 +20,7 @@ import torch
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
 from gossipsim.utils.launchers import find_launcher, is_under_torchrun
+from gossipsim.utils.memory_files import create_memory_file
 from gossipsim.utils.processes import BOOT_ID_FILE
 from gossipsim.utils.trees import view_bytes
 from gossipsim.world.failure import FailureBoard
@@ -288,8 +289,7 @@ class Rendezvous:
 
     def _create_store_file(self) -> str:
         """The file in which ranks exchange their gloo addresses, which needs no port and is fast even for 64 ranks."""
-        if hasattr(os, "memfd_create"):  # an anonymous file disappears with its last process
-            file = os.memfd_create("gossipsim-rendezvous")
+        if (file := create_memory_file("gossipsim-rendezvous")) is not None:
             self._resources.callback(os.close, file)
             return f"/proc/self/fd/{file}"
         folder = tempfile.mkdtemp(prefix="gossipsim-")

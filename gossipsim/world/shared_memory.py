@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 
 import torch
 
+from gossipsim.utils.memory_files import create_memory_file
 from gossipsim.utils.progress import note_progress
 from gossipsim.world.processes import StoppedProcesses, has_ended
 from gossipsim.world.timeout import FIRST_STALL, ProgressWatch
@@ -34,9 +35,6 @@ CACHE_LINE_BYTES = 64
 
 OUTBOX_BYTES = 1 << 36
 """Address space of one outbox in the file. Only written parts take up memory."""
-
-_CLOSE_ON_EXEC = 1
-"""MFD_CLOEXEC."""
 
 MAX_IN_FLIGHT = 24
 """Maximum number of uncopied messages from one process to another."""
@@ -89,9 +87,8 @@ class SharedMemory:
             ctypes.memmove(self._address + CACHE_LINE_BYTES, fresh, len(fresh))
 
     def _create_file(self) -> int:
-        create = getattr(ctypes.CDLL(None), "memfd_create", None)  # conda's Python has no os.memfd_create
-        file: int = -1 if create is None else create(b"gossipsim", _CLOSE_ON_EXEC)
-        if file < 0:
+        file = create_memory_file("gossipsim")
+        if file is None:
             raise OSError("this system does not support anonymous files in memory")
         try:
             os.truncate(file, self._outboxes + self.size * OUTBOX_BYTES)
