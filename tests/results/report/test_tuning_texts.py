@@ -87,4 +87,4 @@ def test_progress_names_the_stages(
     monkeypatch.chdir(tmp_path)
     minimize(lr=gs.tune(0.01, 0.02), selection={"metric": "train_loss", "seeds": [100], "widen": 1})
     stages = [line.split()[1:3] for line in "".join(capsys.readouterr()).splitlines() if line.startswith("stage: ")]
-    assert stages == [["tuning", "the"], ["tuning", "further"], ["final", "runs"]]
+    assert stages == [["tuning,", "which"], ["tuning", "further"], ["final", "runs,"]]
