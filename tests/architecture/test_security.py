@@ -25,6 +25,8 @@ POOL_NAMES = {
     ROOT / "gossipsim/engines/read_ahead.py": (
         "concurrent.futures.",
         "multiprocessing.current_process",
+    ),
+    ROOT / "gossipsim/engines/worker_start.py": (
         "pickle",
         "multiprocessing.reduction.ForkingPickler",
         "multiprocessing.get_start_method",
