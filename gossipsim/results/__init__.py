@@ -61,6 +61,7 @@ Tables
 
 Files
     files               names, paths and atomic writes
+    manifest            the sizes and digests of a result's files
     run_record          run.json
     states              the states of a run
     lock                one launcher per experiment
@@ -80,9 +81,10 @@ Sharing
 
 from gossipsim.results.cells import Cell, Run
 from gossipsim.results.cells import list_recorded_metrics as recorded
-from gossipsim.results.files import ChangedResult, write_text
 from gossipsim.results.files import replace_atomically as replacing
-from gossipsim.results.files import write_manifest as seal
+from gossipsim.results.files import write_text
+from gossipsim.results.manifest import ChangedResult
+from gossipsim.results.manifest import write_manifest as seal
 from gossipsim.results.matching import run_matches as matches
 from gossipsim.results.reading import Results, load
 from gossipsim.results.selection import Candidate, Selection

@@ -18,7 +18,7 @@ import zlib
 from collections.abc import Mapping
 from pathlib import Path, PureWindowsPath
 
-from gossipsim.results.files import INPUTS, RUN_RECORD
+from gossipsim.results.manifest import INPUTS, RUN_RECORD
 from gossipsim.utils.write_errors import wrap_write_errors
 
 FORMAT = 1

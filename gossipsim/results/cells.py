@@ -18,8 +18,9 @@ from numpy.typing import NDArray
 from gossipsim.results.arrival import find_arrival
 from gossipsim.results.convergence import Verdict
 from gossipsim.results.coordinates import Coordinates, Grid
-from gossipsim.results.files import WEIGHTS, ChangedResult, FileChange, find_changed_weights, read_jsonl
+from gossipsim.results.files import read_jsonl
 from gossipsim.results.labels import Label
+from gossipsim.results.manifest import WEIGHTS, ChangedResult, FileChange, find_changed_weights
 from gossipsim.results.metrics import (
     AVERAGED_MODEL,
     LATE_COUNTERS,

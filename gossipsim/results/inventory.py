@@ -14,8 +14,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from gossipsim.results.files import RUN_RECORD, find_experiments, read_json
+from gossipsim.results.files import find_experiments, read_json
 from gossipsim.results.lock import UNFINISHED, is_locked
+from gossipsim.results.manifest import RUN_RECORD
 from gossipsim.results.run_record import RunRecord
 from gossipsim.results.states import FINAL_STATES, RESULT_STATES
 from gossipsim.spec.build import is_spec

@@ -16,30 +16,16 @@ from typing import Any, Literal, NamedTuple
 
 from gossipsim.results.archive import RECORDS, unpack_archive
 from gossipsim.results.baselines import REAL_COLUMNS, Baseline
-from gossipsim.results.cells import (
-    Cell,
-    Run,
-    get_metric,
-    has_records_within_rounds,
-    name_metric,
-)
+from gossipsim.results.cells import Cell, Run, get_metric, has_records_within_rounds, name_metric
 from gossipsim.results.contest import Ranking
 from gossipsim.results.existing import join_cells
-from gossipsim.results.files import (
-    LABELS,
-    LAST_USED,
-    RUN_RECORD,
-    ChangedResult,
-    find_changed_records,
-    find_experiments,
-    read_json,
-    read_jsonl,
-)
+from gossipsim.results.files import LABELS, LAST_USED, find_experiments, read_json, read_jsonl
 from gossipsim.results.hints import describe_missing_folder, refuses_axes_options
 from gossipsim.results.labels import Label
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.lock import is_locked, read_lock_holders
 from gossipsim.results.long_format import Records, iter_long_rows
+from gossipsim.results.manifest import RUN_RECORD, ChangedResult, find_changed_records
 from gossipsim.results.metrics import (
     COUNTERS,
     RECORDED_COUNTERS,

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from gossipsim.results.files import INPUTS, RUN_RECORD, read_json, write_json
+from gossipsim.results.files import read_json, write_json
+from gossipsim.results.manifest import INPUTS, RUN_RECORD
 from gossipsim.results.states import NEXT_STATES, RESULT_STATES, get_run_state
 from gossipsim.utils.processes import Process
 

@@ -10,8 +10,9 @@ from typing import Any
 from gossipsim.results.archive import RUN_FILES, encode_archive, write_files
 from gossipsim.results.cells import Run
 from gossipsim.results.existing import summarize_inputs
-from gossipsim.results.files import LABELS, RUN_RECORD, WEIGHTS, read_json, read_jsonl, unique_names, write_bytes
+from gossipsim.results.files import LABELS, read_json, read_jsonl, unique_names, write_bytes
 from gossipsim.results.lock import is_locked
+from gossipsim.results.manifest import RUN_RECORD, WEIGHTS
 from gossipsim.results.private_arguments import hide_arguments
 from gossipsim.results.private_paths import hide_paths, hide_paths_in_code
 from gossipsim.results.reading import Results, load

@@ -16,7 +16,8 @@ import torch
 
 from gossipsim.engines.selection import is_compiled_by_auto
 from gossipsim.experiments.builder.parts import Parts
-from gossipsim.results.files import RECORD_FILES, RESULT_FILES, read_json, write_json
+from gossipsim.results.files import read_json, write_json
+from gossipsim.results.manifest import RECORD_FILES, RESULT_FILES
 from gossipsim.spec.caller import preserve_process
 from gossipsim.spec.config import RunSpec
 from gossipsim.testing.first_run import Config, LawBroken, assert_law, plan_first_run

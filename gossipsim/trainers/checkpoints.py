@@ -30,14 +30,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from gossipsim.results.files import (
-    CHECKPOINT_FOLDER,
-    TEMPORARY_SUFFIX,
-    read_json,
-    replace_atomically,
-    run_to_experiment,
-    write_json,
-)
+from gossipsim.results.files import TEMPORARY_SUFFIX, read_json, replace_atomically, run_to_experiment, write_json
+from gossipsim.results.manifest import CHECKPOINT_FOLDER
 from gossipsim.utils.spelling import spell_value
 from gossipsim.utils.trees import (
     FindTarget,

@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.results import Changed
-from gossipsim.results.files import RECORD_FILES, read_jsonl
+from gossipsim.results.files import read_jsonl
+from gossipsim.results.manifest import RECORD_FILES
 from gossipsim.results.metrics import RECORDED_COUNTERS, Modes, mode_of
 from gossipsim.utils.write_errors import Vanished, wrap_write_errors
 

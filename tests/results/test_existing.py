@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from gossipsim.experiments.execution.run_entry import RunEntry
-from gossipsim.results import existing, files, load
+from gossipsim.results import existing, files, load, manifest
 from gossipsim.results.files import read_json, write_json
 from gossipsim.results.reading import ChangedResult
 from gossipsim.results.sharing import copy_records
@@ -180,8 +180,8 @@ def test_result_with_changed_files_is_not_reused(name, content, change, tmp_path
     for path in (folder / "summary.json", folder / "parameters.npz"):
         path.write_bytes(b"{}\n")
         os.utime(path, (0, 0))  # the change may come within the resolution of the clock
-    files.write_manifest(folder, stored.key, "complete")
-    assert files.has_manifest(folder)
+    manifest.write_manifest(folder, stored.key, "complete")
+    assert manifest.has_manifest(folder)
     (folder / name).unlink()
     if content is not None:
         (folder / name).write_bytes(content)
@@ -201,7 +201,7 @@ def test_damaged_file_is_named_without_a_manifest(name, text, tmp_path):
 def test_results_that_are_set_aside_are_numbered(tmp_path):
     for number in (1, 2):
         (folder,) = add(tmp_path).places
-        moved = files.set_aside(folder)
+        moved = manifest.set_aside(folder)
         assert moved == tmp_path.joinpath("set_aside", *folder.parts[-5:-1], f"seed_0_{number}")
         assert (os.listdir(folder), os.listdir(moved)) == ([], ["run.json"])
 
@@ -220,7 +220,7 @@ def test_workflow_stands_for_the_experiment_that_was_used_last(tmp_path):
 @pytest.mark.parametrize(("seconds", "is_brief"), [(0.25, True), (0.5, False)])
 def test_run_is_brief_below_one_second(seconds, is_brief, tmp_path):
     (tmp_path / "timing.jsonl").write_text(json.dumps({"train_seconds": 0.5, "eval_seconds": seconds}))
-    assert files.is_brief(tmp_path) == is_brief
+    assert manifest.is_brief(tmp_path) == is_brief
 
 
 @pytest.mark.parametrize(("durable", "count"), [(True, 3), (False, 2)])
@@ -228,7 +228,7 @@ def test_manifest_is_synced_with_its_folder_and_durable_files(durable, count, tm
     synced = []
     monkeypatch.setattr(os, "fsync", synced.append)
     write_json(tmp_path / "summary.json", {}, durable=False)
-    files.write_manifest(tmp_path, "key", "complete", durable=durable)
+    manifest.write_manifest(tmp_path, "key", "complete", durable=durable)
     assert len(synced) == count
 
 

@@ -9,7 +9,7 @@ import torch
 
 import gossipsim as gs
 from gossipsim.results.existing import join_cells
-from gossipsim.results.files import INPUTS
+from gossipsim.results.manifest import INPUTS
 from tests.results.in_memory import make_cell, make_run
 from tests.results.jobs import list_seeds, train
 

@@ -12,8 +12,8 @@ import torch
 import gossipsim as gs
 from gossipsim.experiments.execution.stored_work import Work
 from gossipsim.experiments.execution.work_copies import copy_work
-from gossipsim.results import ChangedResult, cells, files, run_record
-from gossipsim.results.files import find_changed_files, write_manifest
+from gossipsim.results import ChangedResult, cells, files, manifest, run_record
+from gossipsim.results.manifest import find_changed_files, write_manifest
 from gossipsim.results.report.curves import thin_indices
 from gossipsim.results.report.tables import build_cell_table
 from tests.results.fake_experiment import experiment
@@ -34,14 +34,14 @@ def study(tmp_path):
     """Its first run has 2 MB of weights, which this process has not hashed."""
     folder = experiment(tmp_path / "written", models=["MLP"], optimizers=["SGD"], seeds=[0])
     run = gs.load(folder).runs[0]
-    np.savez(run.directory / files.WEIGHTS, params=np.zeros((4, 1 << 16)))
+    np.savez(run.directory / manifest.WEIGHTS, params=np.zeros((4, 1 << 16)))
     write_manifest(run.directory, run.key, run.status, durable=False)
     return shutil.copytree(folder, tmp_path / "exp_0001")
 
 
 def change_weights(run):
     """Writes other valid weights, and keeps the inode, the size and the mtime."""
-    path = run.directory / files.WEIGHTS
+    path = run.directory / manifest.WEIGHTS
     before = path.stat()
     with np.load(path) as stored:
         arrays = dict(stored)
@@ -74,7 +74,7 @@ def test_weights_that_change_after_their_first_use_are_noticed(study):
 
 
 def test_view_notices_the_size_of_large_weights(study, count_hashes):
-    os.truncate(gs.load(study).runs[0].directory / files.WEIGHTS, 2_000_000)
+    os.truncate(gs.load(study).runs[0].directory / manifest.WEIGHTS, 2_000_000)
     with pytest.warns(ChangedResult, match="has 2,000,000 bytes"):
         gs.load(study)
     assert count_hashes() == 0
@@ -84,7 +84,7 @@ def test_view_notices_the_size_of_large_weights(study, count_hashes):
 @pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
 def test_changed_large_weights_warn_and_only_their_run_is_repeated(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(files, "LARGE_BYTES", 0)
+    monkeypatch.setattr(manifest, "LARGE_BYTES", 0)
     model = torch.nn.Linear(4, 4)
 
     def train():

@@ -8,7 +8,8 @@ import pytest
 from gossipsim.experiments.execution.environment import describe_environment
 from gossipsim.results import load
 from gossipsim.results.differences import describe_differences
-from gossipsim.results.files import read_json, write_manifest
+from gossipsim.results.files import read_json
+from gossipsim.results.manifest import write_manifest
 from gossipsim.results.sharing import write_archive
 from tests.results import fake_experiment
 

@@ -9,7 +9,8 @@ import pytest
 import torch
 
 import gossipsim as gs
-from gossipsim.results.files import read_json, write_json, write_manifest
+from gossipsim.results.files import read_json, write_json
+from gossipsim.results.manifest import write_manifest
 from gossipsim.results.run_record import PREVIOUS_REVISION as OLD
 from gossipsim.results.run_record import REVISION as NEW
 from gossipsim.tasks import DatasetTask

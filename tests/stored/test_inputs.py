@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import gossipsim as gs
-from gossipsim.results.files import write_manifest
+from gossipsim.results.manifest import write_manifest
 from tests.stored.commands import X, Y, bits, command, make_config
 from tests.stored.projects import PLACES, Project, forget_modules, take_trained_steps
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import gossipsim as gs
-from gossipsim.results.files import write_manifest
+from gossipsim.results.manifest import write_manifest
 from gossipsim.results.versions import describe_version_differences
 
 ROOT = Path(__file__).parents[2]

@@ -19,7 +19,8 @@ from gossipsim.experiments.builder.cache import cache_key, select_specs
 from gossipsim.experiments.builder.inspection import has_user_code
 from gossipsim.experiments.builder.start_digests import Digest, Start, describe_start, explain_changed_start
 from gossipsim.results.cells import OWN_LOOP_TRAINER
-from gossipsim.results.files import INPUTS, read_json, write_json
+from gossipsim.results.files import read_json, write_json
+from gossipsim.results.manifest import INPUTS
 from gossipsim.spec.caller import at_end_of_calls
 from gossipsim.spec.config import RunSpec
 from gossipsim.spec.given import find_object_paths

@@ -31,7 +31,8 @@ from gossipsim.nodes import NodeConfig
 from gossipsim.results import Run
 from gossipsim.results.archive import is_from_archive
 from gossipsim.results.cells import find_parameters
-from gossipsim.results.files import RUN_RECORD, read_json, run_to_experiment
+from gossipsim.results.files import read_json, run_to_experiment
+from gossipsim.results.manifest import RUN_RECORD
 from gossipsim.results.metrics import PERSONAL_SPREAD
 from gossipsim.results.recorded_run import is_isolated
 from gossipsim.results.run_record import RunRecord, read_inputs

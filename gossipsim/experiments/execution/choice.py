@@ -22,8 +22,9 @@ from gossipsim.experiments.execution.jobs import Job
 from gossipsim.experiments.execution.options import Options
 from gossipsim.experiments.execution.stored_work import StoredWork, Work, explain_unusable_revision
 from gossipsim.results.existing import compute_plan_key, read_configurations, read_run_directories
-from gossipsim.results.files import find_experiments, has_manifest, read_experiment_number
+from gossipsim.results.files import find_experiments, read_experiment_number
 from gossipsim.results.lock import UNFINISHED, is_locked
+from gossipsim.results.manifest import has_manifest
 from gossipsim.spec.config import ConfigError, Plan, RunSpec
 from gossipsim.trainers.checkpoints import CheckpointFolder
 from gossipsim.utils.spelling import get_spelling, spell_option

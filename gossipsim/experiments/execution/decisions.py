@@ -33,7 +33,8 @@ from gossipsim.experiments.execution.options import Options
 from gossipsim.experiments.execution.rank_by import explain_new_ranking
 from gossipsim.experiments.execution.run_entry import RunEntry
 from gossipsim.experiments.execution.stored_work import StoredWork, Work
-from gossipsim.results.files import RUN_RECORD, SET_ASIDE_FOLDER, run_to_experiment
+from gossipsim.results.files import run_to_experiment
+from gossipsim.results.manifest import RUN_RECORD, SET_ASIDE_FOLDER
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import spell_option
 

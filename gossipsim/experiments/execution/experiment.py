@@ -32,15 +32,9 @@ from gossipsim.results.existing import (
     read_configurations,
     read_stored_runs,
 )
-from gossipsim.results.files import (
-    create_next_experiment,
-    mark_as_last_used,
-    read_json,
-    remove_temporaries,
-    set_aside,
-    write_json,
-)
+from gossipsim.results.files import create_next_experiment, mark_as_last_used, read_json, remove_temporaries, write_json
 from gossipsim.results.lock import UNFINISHED, ExperimentLocked, HeldLocks
+from gossipsim.results.manifest import set_aside
 from gossipsim.results.run_record import PREVIOUS_REVISION, REVISION
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.tables import write_tables

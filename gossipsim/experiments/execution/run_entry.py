@@ -15,9 +15,9 @@ from gossipsim.experiments.execution.environment import digest_source
 from gossipsim.experiments.execution.stored_metrics import define_metrics, list_changed_metrics
 from gossipsim.experiments.execution.stored_work import Work, date_result
 from gossipsim.results.derived import remove_derived_files
-from gossipsim.results.files import (
+from gossipsim.results.files import LABELS, remove_temporaries, run_to_experiment
+from gossipsim.results.manifest import (
     INPUTS,
-    LABELS,
     MANIFEST,
     OUTCOME_FILES,
     RECORD_FILES,
@@ -25,8 +25,6 @@ from gossipsim.results.files import (
     find_changed_files,
     has_manifest,
     is_brief,
-    remove_temporaries,
-    run_to_experiment,
     set_aside,
     write_manifest,
 )

@@ -19,7 +19,7 @@ from pathlib import Path
 import torch
 
 from gossipsim.results import Results, load
-from gossipsim.results.files import INPUTS, MANIFEST, RESULT_FILES, RUN_RECORD
+from gossipsim.results.manifest import INPUTS, MANIFEST, RESULT_FILES, RUN_RECORD
 from gossipsim.utils.write_errors import wrap_write_errors
 from gossipsim.world import World
 

@@ -20,8 +20,9 @@ from gossipsim.results.existing import (
     read_run_directories,
     read_stored_runs,
 )
-from gossipsim.results.files import find_changed_files, find_experiments, read_experiment_number, run_to_experiment
+from gossipsim.results.files import find_experiments, read_experiment_number, run_to_experiment
 from gossipsim.results.lock import is_locked
+from gossipsim.results.manifest import find_changed_files
 from gossipsim.results.run_record import PREVIOUS_REVISION, REVISION, RunRecord
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.spec.config import Plan, RunSpec

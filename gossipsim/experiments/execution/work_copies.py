@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.experiments.execution.stored_work import Work
-from gossipsim.results.files import (
+from gossipsim.results.files import read_json
+from gossipsim.results.manifest import (
     CHECKPOINT_FOLDER,
     INPUTS,
     MANIFEST,
@@ -23,7 +24,6 @@ from gossipsim.results.files import (
     RUN_RECORD,
     has_manifest,
     keep_digest,
-    read_json,
     set_aside,
 )
 from gossipsim.trainers.checkpoints import CheckpointFolder

@@ -24,16 +24,9 @@ from gossipsim.integrations.own_loop.settings import Setup
 from gossipsim.nodes.personal import read_patterns
 from gossipsim.results.cells import OWN_LOOP_TRAINER
 from gossipsim.results.existing import StoredRun, read_stored_runs
-from gossipsim.results.files import (
-    MANIFEST,
-    RECORD_FILES,
-    create_next_experiment,
-    find_experiments,
-    read_jsonl,
-    run_to_experiment,
-    write_json,
-)
+from gossipsim.results.files import create_next_experiment, find_experiments, read_jsonl, run_to_experiment, write_json
 from gossipsim.results.lock import lock_experiment
+from gossipsim.results.manifest import MANIFEST, RECORD_FILES
 from gossipsim.results.report import write_readme
 from gossipsim.results.run_record import REVISION, RunRecord
 from gossipsim.spec.caller import preserve_process

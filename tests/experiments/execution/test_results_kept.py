@@ -20,7 +20,8 @@ import pytest
 
 import gossipsim
 from gossipsim.results import ChangedResult
-from gossipsim.results.files import MANIFEST, read_json, write_json
+from gossipsim.results.files import read_json, write_json
+from gossipsim.results.manifest import MANIFEST
 from gossipsim.spec.config import plan
 from gossipsim.utils.processes import Process
 from tests.cli.conftest import Workplace

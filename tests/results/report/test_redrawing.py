@@ -16,7 +16,7 @@ from gossipsim.results.report.composition import Composition
 from gossipsim.results.report.figures.chart import render_chart
 from gossipsim.results.report.figures.draw import _draw_setup, open_drawings
 from gossipsim.results.report.figures.final_values import chart_final_values
-from gossipsim.results.report.figures.settings import save_plot
+from gossipsim.results.report.figures.saving import save_plot
 from gossipsim.results.report.opening import choose_opening
 from gossipsim.results.report.page.render import _find_plot
 from gossipsim.results.report.style import Styles

@@ -11,7 +11,7 @@ import gossipsim as gs
 from gossipsim.results.files import write_json
 from gossipsim.results.matching import select_figure_cells
 from gossipsim.results.report import Provenance, build, hide_paths_in_labels
-from gossipsim.results.report.figures.settings import Plot, save_plot
+from gossipsim.results.report.figures.saving import Plot, save_plot
 from gossipsim.results.report.page.reproduction import NeededFile, plan_reproduction
 from gossipsim.spec.config import Figure as FigureConfig
 from tests.helpers import config

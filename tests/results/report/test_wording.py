@@ -10,7 +10,7 @@ from gossipsim.experiments.execution.progress import format_title
 from gossipsim.results.caveats import list_caveats
 from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.numbers import format_number, format_numbers
-from gossipsim.results.report.figures.settings import Plot
+from gossipsim.results.report.figures.saving import Plot
 from gossipsim.results.report.page.render import _describe_plot
 from gossipsim.results.statistics import Summary, summarize
 from gossipsim.spec.config import Figure

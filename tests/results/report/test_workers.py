@@ -12,7 +12,7 @@ import pytest
 
 from gossipsim.results.report import build
 from gossipsim.results.report.figures import workers
-from gossipsim.results.report.figures.settings import Plot
+from gossipsim.results.report.figures.saving import Plot
 from tests.results import fake_experiment
 
 

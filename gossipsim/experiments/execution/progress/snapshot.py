@@ -24,8 +24,9 @@ from gossipsim.experiments.execution.progress.table import (
 from gossipsim.experiments.execution.progress.titles import find_varying, format_title
 from gossipsim.results.cells import Run
 from gossipsim.results.coordinates import Coordinates
-from gossipsim.results.files import LABELS, RUN_RECORD, read_json
+from gossipsim.results.files import LABELS, read_json
 from gossipsim.results.lock import is_locked, read_lock_holders
+from gossipsim.results.manifest import RUN_RECORD
 from gossipsim.results.metrics import WITHIN_ROUND
 from gossipsim.results.rank_by import RANKS_BY_TARGET
 from gossipsim.results.run_record import RunRecord

@@ -12,7 +12,8 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
-from gossipsim.results.files import RUN_RECORD, read_json
+from gossipsim.results.files import read_json
+from gossipsim.results.manifest import RUN_RECORD
 from gossipsim.results.networks import name_graph_replacement
 from gossipsim.results.reading import find_enclosing_experiment, resolve_experiment
 from gossipsim.results.run_record import RunRecord

@@ -29,6 +29,7 @@ Layout
     axes              scales, limits and ticks
     names             fits names into their space
     settings          fonts, sizes and files
+    saving            saves a figure as PNG, PDF and SVG
 
 Other pictures
     topology          graphs

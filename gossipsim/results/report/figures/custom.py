@@ -40,7 +40,8 @@ from gossipsim.results.report.figures.lines import (
     measure_seeds,
     position_cells,
 )
-from gossipsim.results.report.figures.settings import Plot, configure_matplotlib, save_plot
+from gossipsim.results.report.figures.saving import Plot, save_plot
+from gossipsim.results.report.figures.settings import configure_matplotlib
 from gossipsim.results.report.provenance import Provenance
 from gossipsim.results.report.references import SweptCells, split_references
 from gossipsim.results.report.style import Styles

@@ -48,7 +48,8 @@ from gossipsim.results.report.figures.partition import (
     format_caption,
     select_drawable,
 )
-from gossipsim.results.report.figures.settings import Plot, configure_matplotlib, save_plot
+from gossipsim.results.report.figures.saving import Plot, save_plot
+from gossipsim.results.report.figures.settings import configure_matplotlib
 from gossipsim.results.report.figures.topology import draw_networks
 from gossipsim.results.report.figures.workers import Drawing, OnProgress, draw_all
 from gossipsim.results.report.opening import choose_opening, choose_unfinished_metric, name_curve
@@ -229,12 +230,6 @@ def _plan_figures(cells: Sequence[Cell], main_axis: str) -> Iterator[tuple[str, 
         yield "steps", metric, "step", "steps"
 
 
-# Rounds to a target against a swept numeric setting, on log axes: ``rounds_to_<metric>_<target>_vs_<path>``.
-#
-# Each point is a cell: the mean over its seeds with one standard deviation. Cells that differ only in that number
-# are fitted by cost = c number^slope (least squares in log-log space).
-
-
 def draw_costs(
     directory: Path,
     cells: Sequence[Cell],
@@ -244,7 +239,13 @@ def draw_costs(
     targets: Mapping[str, Sequence[float]],
     provenance: Provenance,
 ) -> Iterator[Plot]:
-    """Draws a figure for each target and each swept numeric setting that has enough values to fit a slope."""
+    """Draws a figure for each target and each swept numeric setting that has enough values to fit a slope.
+
+    Its axes are logarithmic, and its name is ``rounds_to_<metric>_<target>_vs_<path>``.
+
+    Each point is a cell: the mean over its seeds with one standard deviation. Cells that differ only in that number
+    are fitted by cost = c number^slope (least squares in log-log space).
+    """
     labels, log = cells[0].labels, Axis(scale="log")
     for target in (f"{metric}_{value:g}" for metric, values in targets.items() for value in values):
         for path, short in zip(swept, shorten_paths(swept), strict=True):

@@ -60,7 +60,8 @@ from gossipsim.results.report.figures.lines import (
     position_cells,
 )
 from gossipsim.results.report.figures.remarks import mark_lost_seeds
-from gossipsim.results.report.figures.settings import Plot, save_plot, scale_line, scale_marker
+from gossipsim.results.report.figures.saving import Plot, save_plot
+from gossipsim.results.report.figures.settings import scale_line, scale_marker
 from gossipsim.results.report.labels import format_range
 from gossipsim.results.report.provenance import Provenance, format_count
 from gossipsim.results.report.references import split_references

@@ -36,7 +36,8 @@ from gossipsim.results.report.figures.axes import (
 )
 from gossipsim.results.report.figures.chart import Chart, format_call, render_chart
 from gossipsim.results.report.figures.names import fit_names
-from gossipsim.results.report.figures.settings import Plot, save_plot, scale_line, scale_marker
+from gossipsim.results.report.figures.saving import Plot, save_plot
+from gossipsim.results.report.figures.settings import scale_line, scale_marker
 from gossipsim.results.report.provenance import Provenance
 from gossipsim.results.report.scales import add_margin
 from gossipsim.results.report.style import MARKERS, Style, Styles

@@ -35,7 +35,8 @@ from gossipsim.results.report.figures.final_values import describe_seeds, prefer
 from gossipsim.results.report.figures.frame import MUTED
 from gossipsim.results.report.figures.names import fit_names
 from gossipsim.results.report.figures.remarks import LostSeeds, mark_lost_seeds
-from gossipsim.results.report.figures.settings import Plot, save_plot, scale_line, scale_marker
+from gossipsim.results.report.figures.saving import Plot, save_plot
+from gossipsim.results.report.figures.settings import scale_line, scale_marker
 from gossipsim.results.report.provenance import Provenance
 from gossipsim.results.report.scales import add_margin
 from gossipsim.results.report.style import DASHES, Styles

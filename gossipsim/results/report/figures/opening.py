@@ -29,7 +29,7 @@ from gossipsim.results.report.figures.lines import (
     format_notes,
     group_lines,
 )
-from gossipsim.results.report.figures.settings import Plot, save_plot
+from gossipsim.results.report.figures.saving import Plot, save_plot
 from gossipsim.results.report.opening import Opening
 from gossipsim.results.report.provenance import Provenance
 from gossipsim.results.report.references import SweptCells, split_references

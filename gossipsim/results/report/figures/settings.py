@@ -1,22 +1,18 @@
-"""matplotlib settings of all figures, fonts for names in any script, and the files of a figure."""
+"""matplotlib settings of all figures, and fonts for names in any script."""
 
 import unicodedata
 import zlib
 from collections.abc import Iterable
-from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 import matplotlib as mpl
 from matplotlib import font_manager
-from matplotlib.figure import Figure
 from matplotlib.ft2font import FT2Font
 
 from gossipsim.results.files import write_bytes
-from gossipsim.results.report.provenance import Provenance
 from gossipsim.utils.named_warnings import WarningText, issue_warning
-from gossipsim.utils.progress import note_progress
 
 FONT = "gossipsim sans"
 FONT_SIZE = 8
@@ -146,54 +142,3 @@ def _write_font_subset(source: Path, target: Path) -> None:
         content = io.BytesIO()
         font.save(content)
     write_bytes(target, content.getvalue())
-
-
-# Saves a figure as PNG, PDF and SVG, with the key and the version in its metadata.
-
-_DPI = 144
-
-
-@dataclass(frozen=True)
-class Plot:
-    """One figure. Fields that do not apply are "".
-
-    ``section`` is ``curves`` (per evaluation), ``steps``, ``final`` (against a swept value, ``x``), ``tuning``,
-    ``data`` (for all models), ``network`` (for all tasks) or ``asked`` (defined in the configuration).
-    """
-
-    task: str
-    model: str
-    section: str
-    title: str
-    x: str
-    png: Path
-    note: str = ""
-    """The caption: the meaning of points and bands, and what is left out."""
-    subject: tuple[str, str] | None = None
-    """Its metric and the path or counter on its horizontal axis, if a report can open with it."""
-    call: str = ""
-    """The method of the results that draws it again, with its arguments."""
-
-
-def is_wide(png: Path) -> bool:
-    """Whether a saved figure is wider than 5 inches. Bytes 16 to 20 of a PNG file are its width."""
-    with png.open("rb") as file:
-        return int.from_bytes(file.read(20)[16:], "big") > 5 * _DPI
-
-
-def save_plot(figure: Figure, plot: Plot, provenance: Provenance) -> None:
-    """Writes the three files; the same results give the same bytes."""
-    title = ": ".join(filter(None, (", ".join(filter(None, (plot.task, plot.model))), plot.title)))
-    software = f"gossipsim {provenance.version}"
-    origin = f"key {provenance.key}; {software}"
-    png: dict[str, Any] = {"Title": title, "Description": origin, "Key": provenance.key, "Software": software}
-    png |= {"Comment": plot.note} if plot.note else {}
-    pdf = {"Title": title, "Subject": origin, "Creator": software}
-    pdf |= {"Keywords": f"key={provenance.key} version={provenance.version}"}
-    plot.png.parent.mkdir(parents=True, exist_ok=True)
-    figure.savefig(plot.png, dpi=_DPI, metadata=png, pil_kwargs={"compress_level": 4})
-    figure.savefig(plot.png.with_suffix(".pdf"), dpi=2 * _DPI, metadata={**pdf, "CreationDate": None})
-    with mpl.rc_context({"svg.hashsalt": "gossipsim"}):  # or its ids are random
-        svg = {"Title": title, "Description": origin, "Creator": software, "Date": None}
-        figure.savefig(plot.png.with_suffix(".svg"), dpi=2 * _DPI, metadata=svg)
-    note_progress()  # other ranks wait for the report

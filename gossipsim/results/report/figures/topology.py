@@ -27,7 +27,8 @@ from gossipsim.results.cells import Run
 from gossipsim.results.files import safe_name, unique_names
 from gossipsim.results.metrics import is_finite
 from gossipsim.results.report.composition import get_topology_spec
-from gossipsim.results.report.figures.settings import Plot, configure_matplotlib, save_plot
+from gossipsim.results.report.figures.saving import Plot, save_plot
+from gossipsim.results.report.figures.settings import configure_matplotlib
 from gossipsim.results.report.graphs import Drawing, lay_out_circle, summary_to_graph
 from gossipsim.results.report.provenance import Provenance
 from gossipsim.results.report.style import PALETTE

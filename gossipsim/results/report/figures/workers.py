@@ -19,7 +19,7 @@ from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import IO, Any
 
-from gossipsim.results.report.figures.settings import Plot
+from gossipsim.results.report.figures.saving import Plot
 from gossipsim.utils.thread_binding import find_unbound_cores
 
 Drawing = Callable[[], Iterable[Plot]]

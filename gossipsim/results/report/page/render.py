@@ -2,16 +2,13 @@
 
 import base64
 import gzip
-import hashlib
 import io
 import json
-import pkgutil
 import re
 import string
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache
 from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined, Template
@@ -40,7 +37,7 @@ from gossipsim.results.report.composition import Composition
 from gossipsim.results.report.costs import build_cost_table, build_traffic_table, has_network_traffic
 from gossipsim.results.report.facets import choose_facets, list_settings
 from gossipsim.results.report.figures.partition import Placement, collect_placements
-from gossipsim.results.report.figures.settings import Plot, is_wide
+from gossipsim.results.report.figures.saving import Plot, is_wide
 from gossipsim.results.report.opening import Opening, choose_opening
 from gossipsim.results.report.page import sections, svg
 from gossipsim.results.report.page.explorer import MAX_NUMBERS, Explorer, build_explorer, format_script_json
@@ -48,14 +45,10 @@ from gossipsim.results.report.page.headline import Headline, build_headline
 from gossipsim.results.report.page.player import build_player
 from gossipsim.results.report.page.question import describe_question
 from gossipsim.results.report.page.reproduction import list_run_settings, plan_reproduction
+from gossipsim.results.report.page.scripts import TEMPLATES, build_scripts
 from gossipsim.results.report.provenance import Provenance, count_states, format_count, list_engines
 from gossipsim.results.report.style import Styles
-from gossipsim.results.report.tables import (
-    Table,
-    build_first_table,
-    build_report_table,
-    group_by_folder,
-)
+from gossipsim.results.report.tables import Table, build_first_table, build_report_table, group_by_folder
 from gossipsim.results.report.tuning import describe_protocol
 from gossipsim.results.report.typesetting import escape_latex, format_latex_entry
 from gossipsim.results.rivals import compares_topologies
@@ -202,7 +195,7 @@ def _locate_candidates(results: Study) -> list[Coordinates]:
 
 def _load_template() -> Template:
     environment = Environment(
-        loader=FileSystemLoader(_TEMPLATES),
+        loader=FileSystemLoader(TEMPLATES),
         autoescape=True,
         finalize=_hide_paths_in_text,
         undefined=StrictUndefined,
@@ -362,51 +355,3 @@ def _build_shards(results: Study, pictures: Mapping[Path, Picture]) -> list[Shar
         )
         for placement in collect_placements(results)
     ]
-
-
-# The scripts of report.html: its own, the embedded plotly.js, and a security policy that allows only these two.
-#
-# plotly.js is 4.8 MB; compressed it takes 2 MB of the page and unpacks in a few hundredths of a second.
-
-_TEMPLATES = Path(__file__).parent / "templates"
-_PAGE_SCRIPTS = ("page.js", "export.js", "view.js", "curves.js", "player.js")
-
-
-@dataclass(frozen=True)
-class Scripts:
-    """``page_code`` is the page's script, ``plotly`` the compressed library ("" if the page has no charts).
-
-    ``policy`` is the Content-Security-Policy: nothing is loaded from elsewhere, and only these scripts run, so a name
-    that ended up in the page as code would have no effect.
-    """
-
-    page_code: Markup
-    plotly: Markup
-    policy: str
-
-
-def build_scripts(*, with_plotly: bool) -> Scripts:
-    page_code = "\n".join(["", *((_TEMPLATES / name).read_text("utf-8") for name in _PAGE_SCRIPTS)])
-    packed, checksum = _pack_plotly() if with_plotly else ("", "")
-    allowed = [_hash_script(page_code.encode()), *([checksum] if checksum else [])]
-    policy = {
-        "default-src": "'none'",
-        "img-src": "data: blob:",
-        "style-src": "'unsafe-inline'",
-        "script-src": " ".join(f"'{source}'" for source in allowed),
-        "base-uri": "'none'",
-        "form-action": "'none'",
-    }
-    return Scripts(Markup(page_code), Markup(packed), "; ".join(f"{name} {value}" for name, value in policy.items()))
-
-
-@cache
-def _pack_plotly() -> tuple[str, str]:
-    """plotly.js, compressed and encoded as base64, and the checksum of the original."""
-    code = pkgutil.get_data("plotly", "package_data/plotly.min.js")
-    assert code is not None
-    return base64.b64encode(gzip.compress(code, 6, mtime=0)).decode(), _hash_script(code)
-
-
-def _hash_script(code: bytes) -> str:
-    return f"sha256-{base64.b64encode(hashlib.sha256(code).digest()).decode()}"
