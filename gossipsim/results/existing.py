@@ -60,7 +60,7 @@ class StoredRun:
     """A run that an experiment has, according to resolved.json and its run.json.
 
     Attributes:
-        deciding: the inputs of its key. A run that has not started takes them from another seed, or has {}.
+        key_fields: the inputs of its key. A run that has not started takes them from another seed, or has {}.
         tuned, stage, swept_labels: as in :class:`~gossipsim.results.Run`.
         listed: whether resolved.json lists it.
         revision: the one in which it began. Taken from another seed if the run has not started.
@@ -72,7 +72,7 @@ class StoredRun:
     labels: dict[str, str]
     swept: dict[str, Any]
     status: str = "missing"
-    deciding: dict[str, Any] = field(default_factory=dict)
+    key_fields: dict[str, Any] = field(default_factory=dict)
     tuned: dict[str, Any] | None = None
     listed: bool = True
     revision: int = 0
@@ -82,7 +82,7 @@ class StoredRun:
     @cached_property
     def cell(self) -> str:
         """Equal for runs that differ only in their seed, as far as that is known."""
-        return digest_cell(self.deciding) if self.deciding else f"of {self.key}"
+        return digest_cell(self.key_fields) if self.key_fields else f"of {self.key}"
 
     @property
     def method(self) -> tuple[str, str, str, str]:
@@ -91,7 +91,7 @@ class StoredRun:
 
     def to_named_cell(self) -> NamedCell:
         """The cell of this run."""
-        return NamedCell(self.labels, self.swept, self.deciding, self.tuned, swept_labels=self.swept_labels)
+        return NamedCell(self.labels, self.swept, self.key_fields, self.tuned, swept_labels=self.swept_labels)
 
     def with_cell_labels(self, cell: NamedCell) -> StoredRun:
         """The same run with the labels and swept values of this cell."""
@@ -112,10 +112,10 @@ def read_stored_runs(experiment: Path) -> list[StoredRun]:
     on_disk = sorted(path.parent for path in experiment.glob("runs/*/*/*/*/seed_*/run.json"))
     parsed = [read_stored_run(directory, listed.get(directory)) for directory in dict.fromkeys([*listed, *on_disk])]
     runs = [run for run in parsed if run is not None]
-    begun = {run.directory.parent: run for run in runs if run.deciding}
+    begun = {run.directory.parent: run for run in runs if run.key_fields}
     for index, run in enumerate(runs):
-        if not run.deciding and (sibling := begun.get(run.directory.parent)):
-            runs[index] = replace(run, deciding=sibling.deciding, revision=sibling.revision)
+        if not run.key_fields and (sibling := begun.get(run.directory.parent)):
+            runs[index] = replace(run, key_fields=sibling.key_fields, revision=sibling.revision)
     return runs
 
 
@@ -197,13 +197,13 @@ def _drop_abandoned_runs(plan: Plan, others: list[StoredRun]) -> list[StoredRun]
     # The user's own loop adds one run at a time, so its plan says nothing about the other cells.
     if not unsuccessful or plan.runs[0].trainer["class"] == OWN_LOOP_TRAINER:
         return others
-    planned = {digest_cell(run.deciding): run for run in plan.runs}
-    kept_cells = planned.keys() | {digest_cell(run.deciding) for run in others if run.status in RESULT_STATES}
+    planned = {digest_cell(run.key_fields): run for run in plan.runs}
+    kept_cells = planned.keys() | {digest_cell(run.key_fields) for run in others if run.status in RESULT_STATES}
     # If no seed of a cell has begun, only the keys of its runs are known.
-    seeds = {run.seed for run in unsuccessful if not run.deciding}
+    seeds = {run.seed for run in unsuccessful if not run.key_fields}
     kept_keys = {replace(run, seed=seed).key for run in planned.values() for seed in seeds}
     abandoned = {
-        run for run in unsuccessful if digest_cell(run.deciding) not in kept_cells and run.key not in kept_keys
+        run for run in unsuccessful if digest_cell(run.key_fields) not in kept_cells and run.key not in kept_keys
     }
     return [run for run in others if run not in abandoned]
 
@@ -223,8 +223,8 @@ def match_earlier_defaults(plan: Plan, stored: Sequence[StoredRun]) -> dict[Stor
         if run.tuned and run.tuned["params"].keys() == tuned["params"].keys()
     ]
     as_written = {}
-    for run in {digest_cell(run.deciding): run for run in (*candidates, *planned)}.values():
-        fields = copy.deepcopy(run.deciding)
+    for run in {digest_cell(run.key_fields): run for run in (*candidates, *planned)}.values():
+        fields = copy.deepcopy(run.key_fields)
         for *parents, name in reversed(run.chosen):
             reduce(operator.getitem, parents, fields).pop(name, None)
         as_written[digest_cell(fields)] = run
@@ -241,12 +241,12 @@ def _find_runs_with_other_defaults(plan: Plan, others: Sequence[StoredRun]) -> d
 
 def _find_runs_with_other_code(plan: Plan, others: Sequence[StoredRun]) -> dict[StoredRun, str]:
     """The runs with the same classes of the user as a run of the plan, but with other code, whatever their settings."""
-    current = {_list_own_paths(run.deciding): run.code for run in plan.runs if others and run.code}
+    current = {_list_own_paths(run.key_fields): run.code for run in plan.runs if others and run.code}
     outdated = {}
     for run in others:
-        code = current.get(_list_own_paths(run.deciding), {})
+        code = current.get(_list_own_paths(run.key_fields), {})
         if changed := [
-            name for name, digest in run.deciding.get("code", {}).items() if code.get(name, digest) != digest
+            name for name, digest in run.key_fields.get("code", {}).items() if code.get(name, digest) != digest
         ]:
             outdated[run] = f"the module {changed[0]} has changed"
     return outdated
@@ -265,7 +265,7 @@ def _relabel_runs(
     names: dict[str, str] = {}
     for run in plan.runs:
         if (name := _serialize_labels(run.labels)) not in cells:
-            cells[name] = NamedCell(run.labels, run.cell, run.deciding, run.tuned, True, run.swept_labels)
+            cells[name] = NamedCell(run.labels, run.cell, run.key_fields, run.tuned, True, run.swept_labels)
             names.setdefault(digest_cell(cells[name].specs), name)
     planned = len(cells)
     for stored_run in others:
@@ -320,7 +320,7 @@ def _assign_directories(runs: Sequence[RunSpec], defaults: Sequence[Path], store
             directories[k] = directory
     for k in unassigned:
         if k not in directories:
-            directories[k] = allocator.claim_free(defaults[k], digest_cell(runs[k].deciding))
+            directories[k] = allocator.claim_free(defaults[k], digest_cell(runs[k].key_fields))
     return [directories[k] for k in range(len(runs))]
 
 
@@ -338,7 +338,7 @@ class _DirectoryAllocator:
         for run in stored:
             if run.directory not in self._taken:
                 self._directories_by_key.setdefault(run.key, []).append(run.directory)
-            if run.deciding:
+            if run.key_fields:
                 self._taken.add(run.directory)
                 self._cells_by_folder.setdefault(run.directory.parent, set()).add(run.cell)
 
@@ -593,9 +593,9 @@ class _Part(NamedTuple):
 
 def _read_part(cell: Cell) -> _Part:
     for run in cell.runs:
-        if (stored := read_stored_run(run.directory)) and stored.deciding:
+        if (stored := read_stored_run(run.directory)) and stored.key_fields:
             digests = read_inputs(run.directory).get("objects", {})
-            return _Part(cell, hide_paths(stored.deciding), _read_object_names(run), digests)
+            return _Part(cell, hide_paths(stored.key_fields), _read_object_names(run), digests)
     return _Part(cell, {}, {}, {})
 
 

@@ -54,7 +54,7 @@ def test_refusal_names_only_the_variable_that_differs(form, name, convert, monke
     for rank in range(2):
         monkeypatch.setenv("SITE", str(rank))
         task = spec("gossipsim.tasks.DatasetTask", train=convert(gs.per_node(make_loaders(rank)[form])))
-        runs.append([run.deciding for run in plan(config(task)).runs])
+        runs.append([run.key_fields for run in plan(config(task)).runs])
         functions |= _describe_node_functions(runs[rank])
     (difference,) = list_differences(*runs, functions)
     assert f"reads {name}, which must be equal on all ranks" in difference

@@ -51,7 +51,7 @@ def test_formula_draws_a_graph_per_seed(topology, grid, offset):
     expected = [nx.barabasi_albert_graph(8, 2, seed + offset) for seed in range(3)]
     assert list_edges(network.graph(0) for network in networks) == list_edges(expected)
     assert all(network.certificate()["random"] for network in networks)
-    assert len({digest_cell(run.deciding) for run in planned.runs}) == 1
+    assert len({digest_cell(run.key_fields) for run in planned.runs}) == 1
     assert "graph" not in (describe_shared_draws(planned) or "")
 
 

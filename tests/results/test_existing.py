@@ -40,7 +40,7 @@ def add(folder, *, status="complete", code=None, **settings):
     listing = existing.build_listing(planned, key_of(planned), assignment, folder, [run.directory for run in stored])
     for run, place in zip(assignment.runs, assignment.places, strict=True):
         place.mkdir(parents=True, exist_ok=True)
-        record = {**run.labels, "key": run.key, "seed": run.seed, "status": status, "spec": run.deciding}
+        record = {**run.labels, "key": run.key, "seed": run.seed, "status": status, "spec": run.key_fields}
         if code:
             record |= {"key": code, "code": {"mine": code, "other": "same"}}
         write_json(place / "run.json", record, durable=False)

@@ -33,7 +33,7 @@ from gossipsim.spec.locate import locate_or_none
 def has_complete_key(run: RunSpec) -> bool:
     """Whether the key and the source of gossipsim determine a run, so that it needs no record."""
     has_tokenizer = run.task["params"].get("tokenizer") is not None  # its files are not in the key
-    return not has_tokenizer and not has_user_code([run.deciding, run.metrics])
+    return not has_tokenizer and not has_user_code([run.key_fields, run.metrics])
 
 
 class _Leftover(NamedTuple):
@@ -115,7 +115,7 @@ class _Call:
     def take_snapshot(self, run: RunSpec) -> _Snapshot:
         """The snapshot that a run shares with those of the same parts."""
         if run.key not in self._paths:
-            all_paths = set(iter_class_paths([run.deciding, run.metrics]))
+            all_paths = set(iter_class_paths([run.key_fields, run.metrics]))
             self._paths[run.key] = tuple(path for path in sorted(all_paths) if has_user_code({"class": path}))
         paths = self._paths[run.key]
         if paths not in self.snapshots:
@@ -125,7 +125,7 @@ class _Call:
     def describe_start(self, run: RunSpec) -> Start:
         """Shared by runs that differ only in built-in optimizers and strategies, as in a sweep of rates."""
         specs = select_specs(run, "model", "trainer", "network", "partition", "seed")
-        key = cache_key([specs, find_object_paths(run.deciding)])
+        key = cache_key([specs, find_object_paths(run.key_fields)])
         if key not in self._starts:
             self._starts[key] = describe_start(run)
         return self._starts[key]

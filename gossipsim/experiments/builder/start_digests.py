@@ -269,7 +269,7 @@ def _digest_objects(run: RunSpec, digests: Mapping[str, Digest]) -> dict[str, st
     """
     sets = find_object_paths([run.task["params"].get(role) for role in ROLES])
     portable = {}
-    for path in find_object_paths(run.deciding):
+    for path in find_object_paths(run.key_fields):
         skipped: list[object] = []
         contents = []
         if path in sets:

@@ -125,7 +125,7 @@ def _find_problem(name: str, run: RunSpec) -> str | None:
     field = resolve_metric(name, is_recorded=name in modes).measured_field.removeprefix(RELATIVE)
     suggestion = "" if field in _USUAL_NAMES else did_you_mean(field, _USUAL_NAMES)
 
-    if not has_user_code(run.deciding):  # which can record any name
+    if not has_user_code(run.key_fields):  # which can record any name
         is_of_set = get_base_metric(field) != field
         if not is_of_set and field not in _USUAL_NAMES:
             costs = f"; a cost begins with one of {', '.join(COST_COUNTERS)}" if "_to_" in field else suggestion

@@ -60,7 +60,7 @@ class ShorterRuns:
             return Continuation()
         if read_cost_budget(run.trainer):  # its spec does not tell its length
             return Continuation()
-        key_fields = run.deciding
+        key_fields = run.key_fields
         candidates = self._find_shorter(key_fields, schedule=True)
         is_automatic = key_fields["trainer"]["params"].get("eval_every") == "auto"  # only it depends on the length
         if not candidates:
@@ -72,7 +72,7 @@ class ShorterRuns:
 
         if is_automatic:
             interval = _choose_auto_interval(key_fields)
-            candidates = [stored for stored in candidates if _choose_auto_interval(stored.deciding) == interval]
+            candidates = [stored for stored in candidates if _choose_auto_interval(stored.key_fields) == interval]
             if not candidates:
                 return Continuation(refusal=OTHER_EVALUATIONS)
 
@@ -87,13 +87,13 @@ class ShorterRuns:
         by_trajectory: dict[str, list[StoredRun]] = {}
         for stored in self._stored:
             for schedule in (True, False) if stored.status in RESULT_STATES else ():
-                by_trajectory.setdefault(trajectory(stored.deciding, schedule=schedule), []).append(stored)
+                by_trajectory.setdefault(trajectory(stored.key_fields, schedule=schedule), []).append(stored)
         return by_trajectory
 
     def _find_shorter(self, key_fields: Mapping[str, Any], *, schedule: bool) -> list[StoredRun]:
         _, length = get_length(key_fields)
         candidates = self._results_by_trajectory.get(trajectory(key_fields, schedule=schedule), [])
-        return [stored for stored in candidates if length is None or (get_length(stored.deciding)[1] or 0) < length]
+        return [stored for stored in candidates if length is None or (get_length(stored.key_fields)[1] or 0) < length]
 
 
 def _explain_refusal(run: RunSpec, shorter: StoredRun) -> str | None:
@@ -140,14 +140,14 @@ def read_other_lengths(runs: Sequence[RunSpec], search: StoredWork, own: Path) -
     others = [experiment for experiment in search.experiments if experiment != own]
     if not runs or not others:
         return
-    wanted = {trajectory(run.deciding): run for run in runs}
+    wanted = {trajectory(run.key_fields): run for run in runs}
     skipped_keys = {run.key for run in runs}  # most runs are in many experiments, and need to be read only once
     for experiment in others:
         for key, directory in read_run_directories(experiment).items():
             stored = None if key in skipped_keys else read_stored_run(directory)
             if stored is None or stored.status not in RESULT_STATES:
                 continue
-            run = wanted.get(trajectory(stored.deciding))
+            run = wanted.get(trajectory(stored.key_fields))
             if run is None:
                 skipped_keys.add(key)
             elif not search.is_replaced(run, directory, RunRecord.read_or_empty(directory)):

@@ -102,12 +102,12 @@ class Experiment:
 
     def _find_cells_to_renew(self) -> list[Work]:
         """The work of earlier revisions in the plan's cells, unless such a cell needs no run of this revision."""
-        earlier = {stored.cell for stored in self.stored_runs if stored.deciding and stored.revision < REVISION}
+        earlier = {stored.cell for stored in self.stored_runs if stored.key_fields and stored.revision < REVISION}
         if not earlier or self.plan.runs[0].trainer["class"] == OWN_LOOP_TRAINER:  # only the script can train these
             return []
         stored_cells = group_by(self.stored_runs, lambda stored: stored.cell)
         renewed = []
-        for cell, runs in group_by(self.plan.runs, lambda run: digest_cell(run.deciding)).items():
+        for cell, runs in group_by(self.plan.runs, lambda run: digest_cell(run.key_fields)).items():
             if cell not in earlier:
                 continue
             works = []
@@ -150,12 +150,12 @@ class Experiment:
         """The result or checkpoint that each entry takes: its own, unless the search has a better one."""
         stale = self.find_stale_work(search)
         found = {entry: work for entry, work in self.work.items() if entry not in stale}
-        revisions = {digest_cell(run.deciding): run.revision for run in self._list_lasting_runs(stale)}
+        revisions = {digest_cell(run.key_fields): run.revision for run in self._list_lasting_runs(stale)}
         open_entries = [entry for entry in self.entries if entry not in found or not found[entry].is_result]
         elsewhere = search.find([entry.run for entry in open_entries])
         for entry in open_entries:
             other = elsewhere.get(entry.run)
-            if other is None or revisions.get(digest_cell(entry.run.deciding)) not in (None, other.record.revision):
+            if other is None or revisions.get(digest_cell(entry.run.key_fields)) not in (None, other.record.revision):
                 continue
             if entry not in found or other.rank > found[entry].rank:
                 found[entry] = other
@@ -184,7 +184,7 @@ class Experiment:
         stale = {run.directory: why for run, why in self._assignment.outdated.items() if run.status != "missing"}
         finished = [run for run in self._assignment.others if run.status in RESULT_STATES]
         others = [run for run in finished if run.revision in (PREVIOUS_REVISION, REVISION)]
-        by_cell = {digest_cell(run.deciding): run for run in self.plan.runs} if others else {}
+        by_cell = {digest_cell(run.key_fields): run for run in self.plan.runs} if others else {}
         for stored in others:
             run = by_cell.get(stored.cell)
             if run is not None and (reason := explain_changed_inputs(replace(run, seed=stored.seed), stored.directory)):

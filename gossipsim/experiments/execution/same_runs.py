@@ -23,7 +23,7 @@ def require_same_runs(world: World, runs: Sequence[RunSpec]) -> None:
     Raises:
         ConfigError: on every rank, naming the first rank that differs, and its settings, files, modules or objects.
     """
-    descriptions = [run.deciding | {"trainer": run.resolved()["trainer"]} for run in runs]  # with checkpoint_every
+    descriptions = [run.key_fields | {"trainer": run.resolved()["trainer"]} for run in runs]  # with checkpoint_every
     digests = world.all_gather_text(hash_json(descriptions))
     differing = [rank for rank, digest in enumerate(digests) if digest != digests[0]]
     if not differing:

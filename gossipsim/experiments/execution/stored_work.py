@@ -150,7 +150,7 @@ class StoredWork:
         best: dict[RunSpec, Work] = {}
         if not self.experiments:
             return best
-        for cell in group_by(runs, lambda run: digest_cell(run.deciding)).values():
+        for cell in group_by(runs, lambda run: digest_cell(run.key_fields)).values():
             for run in cell:
                 if run.key not in self._listed:
                     self._listed[run.key] = self._list_work(run)
@@ -189,7 +189,7 @@ class StoredWork:
         """Whether a stored run of any length was trained before the last `new` experiment of this run."""
         if not self._fresh:
             return False
-        names = [self._plan_key, run.key, trajectory(run.deciding)]
+        names = [self._plan_key, run.key, trajectory(run.key_fields)]
         last_fresh = max(self._fresh.get(name, 0) for name in names)
         return read_training_order(directory, record)[0] < last_fresh
 
@@ -212,7 +212,7 @@ class StoredWork:
             if (experiment / FRESH).exists():
                 runs = read_stored_runs(experiment)
                 names = [*read_configurations(experiment), *(run.key for run in runs)]
-                names += [trajectory(run.deciding | {"seed": run.seed}) for run in runs if run.deciding]
+                names += [trajectory(run.key_fields | {"seed": run.seed}) for run in runs if run.key_fields]
                 numbers.update(dict.fromkeys(names, read_experiment_number(experiment)))
         return numbers
 

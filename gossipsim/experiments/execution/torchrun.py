@@ -284,12 +284,12 @@ def announce_runs(plan: Plan, executor: TorchrunExecutor | None) -> Iterator[lis
     try:
         yield decisions
         if executor is not None:
-            cells = {digest_cell(run.deciding): index for index, run in enumerate(plan.runs)}
+            cells = {digest_cell(run.key_fields): index for index, run in enumerate(plan.runs)}
             indices = {run.key: index for index, run in enumerate(plan.runs)}
             answer = []
             for entry in list_pending(decisions):
                 # A cell of an earlier revision is trained again with its stored seeds, which the plan may lack.
-                index = indices.get(entry.run.key, cells[digest_cell(entry.run.deciding)])
+                index = indices.get(entry.run.key, cells[digest_cell(entry.run.key_fields)])
                 answer.append([index, entry.run.seed, str(entry.directory.resolve())])
     finally:
         if executor is not None:

@@ -226,7 +226,7 @@ def _choose_experiment(run: RunSpec, revision: int, workflow: Path, stored: Stor
     """The experiment for a new run, and the reason if an existing one cannot take it."""
     reason = ""
     for directory, runs in stored.items():
-        if runs and all(other.deciding.get("trainer", {}).get("class") == OWN_LOOP_TRAINER for other in runs):
+        if runs and all(other.key_fields.get("trainer", {}).get("class") == OWN_LOOP_TRAINER for other in runs):
             if any(other.revision != revision for other in runs):
                 reason = f"{directory.name} has runs of another version of gossipsim"
                 break
@@ -240,12 +240,12 @@ def _choose_experiment(run: RunSpec, revision: int, workflow: Path, stored: Stor
 
 def _find_resumed_run(run: RunSpec, stored: StoredExperiments) -> StoredRun | None:
     """The newest run with the same settings, or else one that differs only in its planned number of steps."""
-    settings = run.deciding | {"trainer": None}
+    settings = run.key_fields | {"trainer": None}
     matches = [
         other
         for runs in stored.values()
         for other in reversed(runs)
-        if other.status != "missing" and other.deciding | {"trainer": None} == settings
+        if other.status != "missing" and other.key_fields | {"trainer": None} == settings
     ]
     identical = [other for other in matches if other.key == run.key]
     return next(iter(identical or matches), None)

@@ -102,7 +102,7 @@ class RunSpec:
         return to_canonical_json([self.strategy, self.network])
 
     @cached_property
-    def deciding(self) -> dict[str, Any]:
+    def key_fields(self) -> dict[str, Any]:
         """The contents of :attr:`key`."""
         return select_key_fields(self.resolved(), self.files, self.code)
 
@@ -110,7 +110,7 @@ class RunSpec:
     def key(self) -> str:
         """SHA-256 of the canonical JSON of :meth:`resolved`, :attr:`files` and :attr:`code`, without settings that
         do not affect the result."""
-        return hash_json(self.deciding)
+        return hash_json(self.key_fields)
 
 
 @dataclass(frozen=True, eq=False)

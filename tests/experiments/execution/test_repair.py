@@ -244,7 +244,7 @@ def test_own_loop_keeps_the_runs_of_other_cells(place):
     experiment = describe_experiment(build_sweep(0.01))
     run = replace(experiment.plan.runs[0], trainer=spec(OWN_LOOP_TRAINER))
     stored = read_stored_runs(experiment.directory)
-    stored = [replace(stored[0], status="failed", deciding=experiment.plan.runs[0].deciding)]
+    stored = [replace(stored[0], status="failed", key_fields=experiment.plan.runs[0].key_fields)]
     assert len(assign_runs(replace(experiment.plan, runs=[run]), experiment.directory, stored).others) == 1
 
 
