@@ -31,6 +31,7 @@ The process
     thread_binding  OpenMP's binding of its threads to cores
     cache_folder    its user's cache
     freed_memory    the allocator and the garbage collector
+    memory_files    files that exist only in memory
     launchers       whether it is one of several
     addresses       how other machines reach it
     processes       whether another one is alive
