@@ -2,8 +2,8 @@
 
     python -m benchmarks.default_jobs [NAME ...] [--peer PYTHON]
 
-Prints a row of a table per job. The exit code is 1 if the final losses of the two sides disagree. Times are CPU seconds
-with those of forked processes, and exclude imports and compilation, since a small job runs first. GOSSIPSIM_DATA must
+Prints a row of a table per job. The exit code is 1 if the final losses of the two sides disagree. CPU seconds include
+those of forked processes. All times exclude imports and compilation, since a small job runs first. GOSSIPSIM_DATA must
 hold MNIST and Tiny Shakespeare.
 """
 
@@ -58,7 +58,7 @@ def measure(side):
 
 
 def compare(job, settings, warm_up, repeats):
-    """The CPU seconds of gossipsim and of the other side, and their ratio, as medians of interleaved runs."""
+    """The seconds of both sides and their ratio, in CPU time and then in wall time, as medians of interleaved runs."""
     for own_settings, count in ((settings | warm_up, 1), (settings, repeats)):
         with quiet_folder() as folder, contextlib.chdir(folder):
             ours, other, tolerance = job(**own_settings)
@@ -66,8 +66,11 @@ def compare(job, settings, warm_up, repeats):
     (loss, *_), (other_loss, *_) = turns[-1]
     if abs(loss - other_loss) > tolerance * abs(other_loss):
         sys.exit(f"the final losses disagree: {loss} and {other_loss}")
-    seconds = [(own[1], other[1], own[1] / other[1]) for own, other in turns]
-    return [median(column) for column in zip(*seconds, strict=True)]
+    rows = [
+        (cpu, other_cpu, cpu / other_cpu, wall, other_wall, wall / other_wall)
+        for (_, cpu, wall), (_, other_cpu, other_wall) in turns
+    ]
+    return [median(column) for column in zip(*rows, strict=True)]
 
 
 def main():
@@ -80,10 +83,10 @@ def main():
     if options.peer:
         python = os.path.abspath(options.peer)
         jobs |= {name: (partial(job, python), *settings) for name, (job, *settings) in PEER_JOBS.items()}
-    print("| job | gossipsim, s | other, s | ratio |\n|---|--:|--:|--:|")
+    print("| job | CPU s | other's | ratio | wall s | other's | ratio |\n|---|--:|--:|--:|--:|--:|--:|")
     for name in options.names or jobs:
-        ours, other, ratio = compare(*jobs[name], options.repeats)
-        print(f"| `{name}` | {ours:.2f} | {other:.2f} | {ratio:.2f} |", flush=True)
+        figures = " | ".join(f"{figure:.2f}" for figure in compare(*jobs[name], options.repeats))
+        print(f"| `{name}` | {figures} |", flush=True)
 
 
 if __name__ == "__main__":
