@@ -59,6 +59,7 @@ class SmallStudy:
             "tasks": [{"task": {"class": self.task, "params": sizes}, "models": [model], "optimizers": OPTIMIZERS}],
             "trainer": {"class": "SupervisedTrainer", "params": params},
             "network": {"nodes": NODES, "topology": "ring"},
+            "strategy": "LocalThenGossip",
             "selection": {"metric": "val_accuracy", "seeds": [100]},
             "seeds": [0],
         }
