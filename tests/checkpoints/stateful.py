@@ -148,7 +148,7 @@ class Rates:
 
     def start_at(self, position):
         self.position = position
-        self.kept = itertools.count(position + 1)
+        self.kept = iter(range(position + 1, 1000))
 
     def take(self):
         self.position += 1
@@ -177,7 +177,7 @@ class ForgetfulScheduler(Scheduler):
 
 class ShrinkingCube:
     def __init__(self):
-        self.kept = itertools.count(1)
+        self.kept = iter(range(1, 1000))  # each node gets a copy, and `itertools.count` cannot be copied
 
     def take(self):
         return 1 / next(self.kept)

@@ -64,7 +64,8 @@ def called(output: Callable[[], None], *arguments: object) -> tuple[int | None, 
     if process.is_alive():
         process.kill()
         pytest.fail("it hangs")
-    return process.exitcode, Path("stderr").read_text()
+    lines = Path("stderr").read_text().splitlines(keepends=True)
+    return process.exitcode, "".join(line for line in lines if not line.startswith("compiling machine code"))
 
 
 @pytest.mark.sampled(0, slow=1)

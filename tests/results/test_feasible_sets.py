@@ -136,6 +136,7 @@ def test_each_seed_may_have_its_own_set():
 @pytest.mark.slow
 def test_own_optimizer_is_ranked_or_named(tmp_path):
     study = config(optimizer=spec("FrankWolfe", constraint=spec("L1", radius=5)), rank_by="fw_gap")
+    study["strategy"] = "LocalThenGossip"
     for name, tau in [("Declared", 5.0), ("Undeclared", 5), ("Declared", 0.01)]:
         study["tasks"][0]["optimizers"].append(spec(f"{__name__}.{name}", tau=tau))
     with pytest.warns(gs.ExperimentWarning, match=r"Undeclared will have no fw_gap.*constraints\(\)"):

@@ -53,7 +53,8 @@ def test_size_of_the_model_is_recorded_and_minimized():
 def test_stored_runs_without_the_counterpart_are_reused_with_a_warning():
     study = config(DIGITS, MODEL, spec("torch.optim.SGD") | {"tune": {"lr": [0.01, 0.5]}})
     stored = gs.run(study | {"metrics": {TEST: "max"}})
-    with pytest.warns(gs.ExperimentWarning, match=f"selected by val_accuracy instead of rank_by, which needs {VAL}"):
+    expected = f"selected by local_val_accuracy_mean instead of rank_by, which needs {VAL}"
+    with pytest.warns(gs.ExperimentWarning, match=expected):
         again = gs.run(study | {"rank_by": TEST}, resume=True)
     assert again.runs[0].timing == stored.runs[0].timing
 

@@ -40,7 +40,8 @@ else:
 
 data = torch.Generator().manual_seed(0)
 samples = TensorDataset(torch.randn(96, 4, generator=data), torch.randint(3, (96,), generator=data))
-loader = DataLoader(samples, 8, sampler=DistributedSampler(samples), num_workers=options.workers)
+workers = {"num_workers": options.workers, "multiprocessing_context": "fork"} if options.workers else {}
+loader = DataLoader(samples, 8, sampler=DistributedSampler(samples), **workers)
 model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.3), nn.Linear(8, 3))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 gossip = gs.Decentralized(model, optimizer, trace=options.trace, **{"steps": 12} | options.settings)
