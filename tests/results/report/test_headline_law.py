@@ -30,35 +30,49 @@ class Entry:
     has_lost_seed: bool = False
 
 
+def judge_values(first, second):
+    if abs(first.mean() - second.mean()) < 1e-12:
+        return "tie"
+    if len(first) == 1:
+        return "one seed"
+    if np.ptp(first) == np.ptp(second) == 0:
+        return "no variance"
+    if np.ptp(first - second) < 1e-12:
+        test = stats.ttest_ind(first, second, equal_var=False)
+    else:
+        test = stats.ttest_rel(first, second)
+    return "significant" if test.pvalue < 0.05 else "chance"
+
+
 class Condition:
     """The expected result among some rivals."""
 
     def __init__(self, entries, metric):
         self.entries = entries
         self.metric = metric
-        sign = -1 if metric == "test_accuracy" else 1
+        self.sign = -1 if metric == "test_accuracy" else 1
         complete = [entry for entry in entries if not entry.has_lost_seed]
-        self.ranked = sorted(complete, key=lambda entry: sign * entry.values.mean())
+        self.ranked = sorted(complete, key=lambda entry: self.sign * entry.values.mean())
         self.best, self.rival = self.ranked[:2]
         self.winners = {entry.name for entry in complete if self.judge(entry) == "tie"}
         self.verdict = self.judge(self.rival)
-        self.doubted = {entry.name for entry in entries if self.judge(entry) != "significant"} - {self.best.name}
+        self.undecided = [entry for entry in entries if entry is not self.best and self.judge(entry) != "significant"]
+        self.doubted = {entry.name for entry in self.undecided if not self.is_far_behind(entry)}
+
+    def is_far_behind(self, entry):
+        """Whether an entry has lost its first seed, and is clearly worse on the others."""
+        if not entry.has_lost_seed or self.metric == COST:
+            return False
+        remaining = entry.values[1:]
+        closest = min(self.sign * remaining)
+        if closest <= max(self.sign * self.best.values):
+            return False
+        if closest > self.sign * self.rival.values.mean():
+            return True
+        return judge_values(self.best.values[1:], remaining) == "significant"
 
     def judge(self, other):
-        first, second = self.best.values, other.values
-        if other.has_lost_seed:
-            return "lost seeds"
-        if abs(first.mean() - second.mean()) < 1e-12:
-            return "tie"
-        if len(first) == 1:
-            return "one seed"
-        if np.ptp(first) == np.ptp(second) == 0:
-            return "no variance"
-        if np.ptp(first - second) < 1e-12:
-            test = stats.ttest_ind(first, second, equal_var=False)
-        else:
-            test = stats.ttest_rel(first, second)
-        return "significant" if test.pvalue < 0.05 else "chance"
+        return "lost seeds" if other.has_lost_seed else judge_values(self.best.values, other.values)
 
     def measure_lead(self, other):
         if self.metric == COST:
@@ -218,7 +232,7 @@ def check_marks(results, study, metric):
         winners = {name[-1] for name in condition.winners}
         assert {index for index, entry in entries.items() if "**" in entry} == winners
         starred = {index for index, entry in entries.items() if r"\*" in entry}
-        assert starred == (set() if condition.doubted else winners)
+        assert starred == (set() if condition.undecided else winners)
 
 
 @pytest.mark.sampled(2, slow=20)
