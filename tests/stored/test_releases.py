@@ -84,8 +84,9 @@ def test_program_runs_and_leaves_its_results_unchanged(release):
     folder = Path("workflow/program/exp_0001/runs")
     stored = read_files(folder)
     lines = Path("program.py").read_text().splitlines(keepends=True)
-    # A call without `resume` trains.
-    Path("program.py").write_text("".join(line for line in lines if "it was not reused" not in line))
+    # A call without `resume` trains, and the default rate of SGD needs no warning.
+    outdated = ("it was not reused", '("default-step-size" in names)')
+    Path("program.py").write_text("".join(line for line in lines if not any(text in line for text in outdated)))
     run_python("program.py")
     assert read_files(folder) == stored
 
