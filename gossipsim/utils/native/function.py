@@ -12,6 +12,7 @@ import inspect
 import linecache
 import os
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial
@@ -78,7 +79,8 @@ class Native:
     @property
     def kinds(self) -> list[str]:
         """The annotations of its arguments."""
-        return [str(parameter.annotation) for parameter in inspect.signature(self.function).parameters.values()]
+        signature = inspect.signature(self.function, annotation_format=Format.STRING)
+        return [parameter.annotation for parameter in signature.parameters.values()]
 
     def _load_code(self, dtype: torch.dtype | None) -> Code | None:
         """The compiled function for a type; None if the type or this machine is not supported."""
