@@ -12,6 +12,7 @@ FRANK_WOLFE = spec("FrankWolfe", constraint=spec("L2", radius=9))
 
 def list_warnings(folder, path, values, word):
     document = config(trainer=FULL_BATCHES | {"steps": 1, "engine": "loop"}, metrics={"radius_share": "max"})
+    document["strategy"] = "LocalThenGossip"
     document["network"]["links"] = spec("Links", compute=0.1, latency=0.1, uplink=1e6)
     with warnings.catch_warnings(record=True, action="always") as caught:
         gs.run(document, overrides={path: values}, workflow=folder, on_error="raise")
