@@ -38,7 +38,7 @@ SERIES = [STUDY, *([page] for page in [*FIRST_PAGES, *sorted((DOCS / "tutorials"
 SHELL_PAGES = ("ddp_to_gossip.md", "frank_wolfe.md", "paper.md", "experiments.md", "results.md")
 """The pages whose shell blocks are run. Those of other pages install gossipsim, or repeat Python."""
 PROGRESS = re.compile(
-    r"\w+: \d+ runs?(, \d+ already finished)? -> |\d+ nodes? on \d+ process|(all runs|run|stage|layout): "
+    r"\w+: \d+ runs?(, \d+ already finished)? -> |\d+ nodes? on \d+ process|(same for all runs|run|stage|layout): "
     r"| *\d+/\d+ complete "
 )
 """The lines on the progress of a call, which the pages leave out."""
