@@ -32,7 +32,7 @@ def test_call_that_resumes_a_finished_run_has_no_effects(kind):
         first = run(kind, 2)
     with Outside() as outside:
         second = run(kind, 2, resume=True)
-        second.runs[0].model()
+        second.runs[0].model(node=0)
     assert second.directory == first.directory
     assert_effects(outside, [])
 
