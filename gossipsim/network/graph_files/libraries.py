@@ -164,7 +164,7 @@ def _parse_matrix_market(content: bytes) -> Graph:
         raise ValueError(f"its {max(rows, columns)} nodes exceed the limit of {MAX_NODES}")
     if entries > len(content):  # scipy would allocate them
         raise ValueError(f"it is too short for its {entries} entries")
-    matrix = csr_array(mmread(io.BytesIO(content)))
+    matrix = csr_array(mmread(io.BytesIO(content), spmatrix=False))
     is_directed = abs(matrix - matrix.T).nnz > 0
     graph: Graph = nx.from_scipy_sparse_array(matrix, create_using=nx.DiGraph if is_directed else nx.Graph)
     return graph
