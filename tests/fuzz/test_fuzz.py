@@ -72,6 +72,8 @@ class Watch:
 def corpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Corpus]:
     """A copy of the shipped configurations in a folder of their own, with a user's module; tasks stay in memory."""
     shutil.copytree(ROOT / "configs", tmp_path / "configs")
+    for file in (tmp_path / "configs/experiments").glob("equal_time*.json"):  # a plan rehearses the whole budget
+        file.write_text(file.read_text().replace('"sim_time": 8', '"sim_time": 1'))
     (tmp_path / "own.py").write_text(Path(__file__).with_name("own.py.txt").read_text())
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
@@ -114,7 +116,7 @@ def outcome(experiment: str, made: Mutant) -> Plan | list[str]:
 @contextmanager
 def within(seconds: float) -> Iterator[None]:
     def ring(*_: object) -> None:
-        raise AssertionError(f"still busy after {seconds} s")
+        pytest.fail(f"still busy after {seconds} s")  # no `Exception`, which the checks of a plan would catch
 
     before = signal.signal(signal.SIGALRM, ring)
     signal.setitimer(signal.ITIMER_REAL, seconds)
