@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -105,6 +106,10 @@ def test_a_client_has_a_model_by_name_and_isolated_clients_have_no_average(tmp_p
         results.model(node="soth")
     with pytest.raises(ValueError, match=r"never communicate.*model\(node=0\)"):
         results.model()
+    earlier = replace(results.runs[0], revision=13)
+    with pytest.warns(gs.ExperimentWarning, match="no node has this model"):
+        mean = earlier.model().weight
+    torch.testing.assert_close(mean, torch.stack([results.model(node=name).weight for name in NAMED]).mean(0))
 
 
 def test_attackers_may_be_named(tmp_path, monkeypatch):

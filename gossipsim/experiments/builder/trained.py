@@ -72,6 +72,9 @@ from gossipsim.world.hosting import Hosting
 _STORES_ALL_BUFFERS = 12
 """A revision from which on a result is known to have every buffer."""
 
+_REFUSES_ISOLATED_MEAN = 14
+"""The first revision whose runs have no averaged model if their nodes never communicate. Earlier runs keep theirs."""
+
 STANDARDIZATION_FILE = "standardization.json"
 
 _TAKES_STANDARDIZED_ROWS = (
@@ -134,7 +137,7 @@ def _check_mean(run: Run, *, has_nodes: bool) -> None:
     remedy = "keep_nodes=True stores the nodes' own models"
     if has_nodes:
         remedy = "pass a node, as in model(node=0), export(folder, node=0) or --node 0"
-    if is_isolated(run) and has_nodes:
+    if is_isolated(run) and has_nodes and run.revision >= _REFUSES_ISOLATED_MEAN:
         raise ValueError(f"the nodes never communicate, so their models are unrelated and have no average; {remedy}")
     cause = "nodes that never communicate" if is_isolated(run) else "personal parameters"
     warn_caller([WarningText("personal-models", f"no node has this model: it is an average over {cause}; {remedy}")])
