@@ -125,7 +125,9 @@ class Objective:
 
     def bound_curvature(self, outputs: int) -> float:
         """An upper bound on the eigenvalues of the Hessian."""
-        return 0.5 if outputs > 1 else 0.25 if self.name == "logistic" else 1.0
+        if outputs > 1:
+            return 0.5
+        return 0.25 if self.name == "logistic" else 1.0
 
 
 class Readout(NamedTuple):

@@ -57,7 +57,12 @@ def absolute_error(count: int, weight: float, outputs: Floats, targets: Floats, 
     for k in range(count):
         error = outputs[k] - targets[k]
         sum_ += abs(error)
-        outputs[k] = weight if error > 0 else -weight if error < 0 else 0
+        if error > 0:
+            outputs[k] = weight
+        elif error < 0:
+            outputs[k] = -weight
+        else:
+            outputs[k] = 0
     value[0] = weight * sum_
 
 
@@ -67,7 +72,8 @@ def binary_cross_entropy(count: int, weight: float, outputs: Floats, targets: Fl
     sum_ = 0.0
     for k in range(count):
         p, t = outputs[k], targets[k]
-        log_p, log_q = MIN_LOG if p == 0 else math.log(p), MIN_LOG if p == 1 else math.log1p(-p)
+        log_p = MIN_LOG if p == 0 else math.log(p)
+        log_q = MIN_LOG if p == 1 else math.log1p(-p)
         sum_ -= t * (MIN_LOG if log_p < MIN_LOG else log_p) + (1 - t) * log_q  # a NaN stays
         outputs[k] = weight * (p - t) / max(p * (1 - p), MIN_VARIANCE)
     value[0] = weight * sum_

@@ -77,7 +77,10 @@ def read_weights(path: str) -> Mapping[str, Any]:
         raise
     except Exception as error:  # damaged files raise many kinds
         raise ValueError(problem) from error
-    for weights in (*(content.get(key) for key in STATE_DICT_KEYS), content) if isinstance(content, Mapping) else ():
+    candidates = [content]
+    if isinstance(content, Mapping):
+        candidates = [*map(content.get, STATE_DICT_KEYS), content]
+    for weights in candidates:
         if isinstance(weights, Mapping) and any(isinstance(value, Tensor) for value in weights.values()):
             return weights
     raise ValueError(problem)

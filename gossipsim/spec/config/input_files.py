@@ -43,8 +43,11 @@ def _iter_strings(value: object) -> Iterator[str]:
     """All strings in a value, except those inside its specs."""
     if isinstance(value, str):
         yield value
-    elif not is_spec(value):
-        for item in value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ():
+    elif isinstance(value, list):
+        for item in value:
+            yield from _iter_strings(item)
+    elif isinstance(value, Mapping) and not is_spec(value):
+        for item in value.values():
             yield from _iter_strings(item)
 
 
