@@ -279,9 +279,9 @@ def _digest_objects(run: RunSpec, digests: Mapping[str, Digest]) -> dict[str, st
             skipped = list(path.value.parameters())
             contents = [digests[WEIGHTS].bits, digests[FROZEN].bits]
         values = cached("values of an object", path, lambda: describe_object(path.value, skipped))  # noqa: B023
-        kept = {name: digest for name, (digest, text) in values.items() if not is_own_seed(name, text, run.seed)}
-        if UNKNOWN not in (*kept.values(), *contents):
-            portable[str(path)] = _hash([kept, contents])
+        seedless = {name: digest for name, (digest, text) in values.items() if not is_own_seed(name, text, run.seed)}
+        if UNKNOWN not in (*seedless.values(), *contents):
+            portable[str(path)] = _hash([seedless, contents])
     return portable
 
 

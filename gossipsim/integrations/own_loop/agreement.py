@@ -79,8 +79,8 @@ def contradicts(saved: str, current: str) -> bool:
     if saved.partition("(")[0] != current.partition("(")[0]:
         return True
     arguments = _ARGUMENT.findall(current.lower())  # an object's name has True, and a spec's has true
-    shown = {name for name, _ in arguments}
-    return any(pair[0] in shown and pair not in arguments for pair in _ARGUMENT.findall(saved.lower()))
+    names = {name for name, _ in arguments}
+    return any(pair[0] in names and pair not in arguments for pair in _ARGUMENT.findall(saved.lower()))
 
 
 def check_agreement(posted: Mapping[int, str]) -> None:

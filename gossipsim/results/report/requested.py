@@ -191,7 +191,7 @@ def list_differences(results: Study, metric: str, baseline: Baseline) -> list[di
         raise ValueError(f"{metric!r} is not a metric; there are {', '.join(results.metrics)}")
     table = build_cell_table(_select_cells(results, ()), [metric])
     differences = _compare_cells(results, table, table.metrics[0], baseline)
-    if unmatched := [_name_labels(each) for each in differences if each.baseline is None]:
+    if unmatched := [_name_labels(difference) for difference in differences if difference.baseline is None]:
         more = f", and of {len(unmatched) - 1} more" if len(unmatched) > 1 else ""
         lack = "has a result to compare with" if baseline == FRONTIER else "has the other settings of"
         issue_warning(
@@ -200,14 +200,16 @@ def list_differences(results: Study, metric: str, baseline: Baseline) -> list[di
             stacklevel=3,
         )
     # With other data, the two values do not even measure the same thing.
-    if other_data := [each for each in differences if any(other.is_data for other in each.disparities)]:
+    if other_data := [
+        difference for difference in differences if any(other.is_data for other in difference.disparities)
+    ]:
         text = f"{_name_labels(other_data[0])} and its baseline have different data; see the column `differs`"
         issue_warning(WarningText("unfair-comparison", text), ExperimentWarning, stacklevel=3)
     rows = []
-    for each in differences:
-        row = each.cell.runs[0].axis_names | each.to_row()
+    for difference in differences:
+        row = difference.cell.runs[0].axis_names | difference.to_row()
         if baseline == FRONTIER:
-            row["baseline"] = each.baseline_labels or None
+            row["baseline"] = difference.baseline_labels or None
         rows.append(row)
     return rows
 
@@ -271,24 +273,26 @@ def _read_column(results: Study, name: str) -> dict[Path, object]:
 
 def _differences_to_csv(differences: Sequence[Difference], scale: float) -> str:
     rows = []
-    for each in differences:
-        row = each.to_row(scale) | {name: format_setting(value) for name, value in each.labels.items()}
+    for difference in differences:
+        row = difference.to_row(scale) | {name: format_setting(value) for name, value in difference.labels.items()}
         rows.append({name: value for name, value in row.items() if value not in (None, "")})
-    columns = dict.fromkeys(name for each in differences for name in each.to_row())
+    columns = dict.fromkeys(name for difference in differences for name in difference.to_row())
     return format_csv(list(columns), rows)
 
 
 def _tabulate_differences(differences: Sequence[Difference], table: Table, metric: str, baseline: Baseline) -> Table:
     """A block per baseline: its own row, then a row for each method that it is compared with."""
     scale = 100 if metric in table.percent else 1
-    matched = [each for each in differences if each.baseline is not None]
-    blocks = list(group_by(matched, lambda each: id(each.baseline)).values())
-    remarks = list(dict.fromkeys(each.differs for members in blocks for each in members if each.differs))
+    matched = [difference for difference in differences if difference.baseline is not None]
+    blocks = list(group_by(matched, lambda difference: id(difference.baseline)).values())
+    remarks = list(
+        dict.fromkeys(difference.differs for members in blocks for difference in members if difference.differs)
+    )
     rows: list[Row] = []
     cells: list[Cell] = []
     for block, members in enumerate(blocks):
         rows += _build_difference_rows(members, metric, scale, remarks, str(block))
-        cells += filter(None, [members[0].baseline, *(each.cell for each in members)])
+        cells += filter(None, [members[0].baseline, *(difference.cell for difference in members)])
 
     arrow = {"max": " ↑", "min": " ↓", None: ""}[get_contest_mode(table.cells, metric)]
     titles = [f"difference{arrow}", "95% interval", "p", "p (Holm)", "n"]
@@ -296,7 +300,7 @@ def _tabulate_differences(differences: Sequence[Difference], table: Table, metri
         titles.pop()
         rows = [replace(row, texts=row.texts[:-1]) for row in rows]
     footnotes = [f"({number}) Differs from its baseline in {text}." for number, text in enumerate(remarks, 1)]
-    if any(each.comparison and each.comparison.factor for each in matched):
+    if any(difference.comparison and difference.comparison.factor for difference in matched):
         footnotes.append("×: this row over its baseline, in geometric means. These rows are tested in logarithms.")
     if unmatched := len(differences) - len(matched):
         need = "has a result" if baseline == FRONTIER else "has the same settings"
