@@ -1,6 +1,6 @@
 """How the workers of a DataLoader start.
 
-A forked worker has the state of the calling process. One that starts anew, by "spawn" or "forkserver", imports the
+A forked worker has the state of the calling process. A new interpreter, from "spawn" or "forkserver", imports the
 script again and gets the data by pickle. It lacks whatever the script has set below its `__main__` guard.
 """
 
@@ -46,7 +46,7 @@ def _get_default_method() -> str:
 
 
 class Handover:
-    """A value for workers. Those that start anew get it through a temporary file.
+    """A value for workers. Those that are not forked get it through a temporary file.
 
     Python would write it to a pipe, and wait forever if the worker ends before it has read a large value.
     """

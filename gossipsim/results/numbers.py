@@ -123,7 +123,7 @@ def format_bytes(value: float) -> str:
 
 
 def format_byte_range(low: float, high: float) -> str:
-    """Two sizes with two digits, or with as many as tell them apart.
+    """A range of sizes, with two significant digits. It gets more if both ends would look the same.
 
     >>> format_byte_range(4.049e6, 9.254e6), format_byte_range(291.2e3, 3.494e6), format_byte_range(1.02e6, 1.04e6)
     ('4.0 to 9.3 MB', '291 kB to 3.5 MB', '1.02 to 1.04 MB')

@@ -35,7 +35,7 @@ def hide_paths(value: Any) -> Any:
 def drop_folders(value: Any) -> Any:
     """Like :func:`hide_paths`, but each path becomes the name of its file.
 
-    >>> drop_folders({"path": "/data/a.csv"}), drop_folders("/home/ada/work/study.json:29: lr: too large")
+    >>> drop_folders({"path": "/data/a.csv"}), drop_folders("/data/studies/study.json:29: lr: too large")
     ({'path': 'a.csv'}, 'study.json:29: lr: too large')
     """
     if isinstance(value, dict):

@@ -163,7 +163,7 @@ def _find_answer(sample: Sample, name: str, label: str | None, target_name: str 
 
 
 def _find_remaining_entry(sample: Sample, label: str | None) -> str:
-    """The input if nothing else can be: it is no identifier, and all other entries are the label or numbers."""
+    """The only text entry besides the label, which must be the input unless its name marks it as an ID."""
     texts = [key for key, value in sample.items() if key != label and _holds_text(value)]
     if len(texts) == 1 and isinstance(sample[texts[0]], str) and not _ID.fullmatch(str(texts[0])):
         return texts[0]

@@ -227,7 +227,7 @@ def _hide_paths_in_text(value: object) -> object:
 
 
 def _format_final_value(run: Run, metric: str) -> str:
-    """The last value of a run that is not complete is no final value."""
+    """Only a complete run has a final value; the last number of any other run is not shown as one."""
     value = run.value(metric)
     if value is None or run.status != "complete":
         return "–"
