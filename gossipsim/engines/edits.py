@@ -26,7 +26,7 @@ Digests = Mapping[type, Mapping[str, str]]
 
 COMPILED_STEP: Digests = {
     StochasticFrankWolfe: {
-        "step": "19dc0b78",
+        "step": "5a94b6d5",
         "_prepare": "e001dcc4",
         "_update": "4812af69",
         "_estimate_gradient": "5a989be9",
@@ -40,7 +40,7 @@ COMPILED_STEP: Digests = {
         "parts": "b4d1572d",
         "lmo": "c1dc34ab",
         "approach": "6c6d821d",
-        "norms": "94369e05",
+        "norms": "b9a02eaf",
     },
 }
 """The methods that :mod:`~gossipsim.engines.fast.frank_wolfe` replaces in every step."""
@@ -53,7 +53,7 @@ COMPILED_STEP_SIZE: Digests = {
 """The methods that it also replaces if there is a `step_size`."""
 
 COMPILED_ORACLES: Digests = {
-    VectorSet: {"lmo_rows": "64db8fea"},
+    VectorSet: {"lmo_rows": "23109de7"},
     NormBall: {"r": "ad12af94"},
     sets.L1: {"_find_vertex": "6777f765"},
     sets.L2: {"_find_vertex": "87b68a2a"},

@@ -12,6 +12,7 @@ from torch.optim import SGD, Adagrad, Adam, lr_scheduler
 
 import gossipsim as gs
 from gossipsim import testing
+from gossipsim.engines.fast import CompiledModel
 from gossipsim.engines.fast.objectives import ShardObjectives
 from gossipsim.optim import Muon, StochasticFrankWolfe, constraints
 from tests import helpers
@@ -104,3 +105,13 @@ def test_clients_are_evaluated_together_with_the_loss_of_plain_pytorch(in_tmp_pa
         losses = [torch.nn.functional.cross_entropy(run.model()(inputs[shard]), labels[shard]) for shard in shards]
     assert calls
     assert run.last["train_loss"] == pytest.approx(float(torch.stack(losses).mean()), rel=1e-5)
+
+
+@pytest.mark.parametrize("method", ["outputs", "losses"])
+def test_a_compiled_model_with_a_wrong_evaluation_is_not_used(method, monkeypatch):
+    assert build_clients("auto").compiled is not None
+    original = getattr(CompiledModel, method)
+    monkeypatch.setattr(CompiledModel, method, lambda *args: original(*args) * 1.001)
+    nodes = build_clients("auto")
+    assert nodes.compiled is None
+    assert "its compiled evaluation differs from PyTorch's" in nodes.engine_choice

@@ -17,7 +17,7 @@ from torch import Tensor
 from gossipsim.engines.accumulation import LossTerm
 from gossipsim.engines.base import UNFIT_BATCH, EngineContext
 from gossipsim.engines.fast.frank_wolfe import CompiledFrankWolfe, has_frank_wolfe_kernels
-from gossipsim.engines.fast.network import MAX_COMPILED_BATCH, CompiledModel, make_rows_contiguous
+from gossipsim.engines.fast.network import MAX_COMPILED_BATCH, CompiledModel
 from gossipsim.engines.fast.objectives import ShardObjectives
 from gossipsim.engines.fast.steps import HAS_FUSED_ROUNDING, KERNEL_OPTIONS, CompiledStep
 from gossipsim.engines.fast.tape import Call
@@ -35,6 +35,7 @@ from gossipsim.engines.stacked.engine import (
     describe_batch,
     split_into_blocks,
 )
+from gossipsim.optim.constraints.base import make_rows_contiguous
 from gossipsim.spec.introspection.structure import ModelWatch, describe_structure, describe_value
 from gossipsim.utils.progress import note_progress
 from gossipsim.utils.trees import Tree

@@ -27,9 +27,10 @@ from gossipsim.engines.fast.layers import (
 from gossipsim.engines.fast.losses import LOSS, OUTPUTS, accepts_targets, build_loss_call
 from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, Mask, Tape, calls_to_program, combine_offsets
 from gossipsim.engines.fast.tracing import Architecture, trace_model
-from gossipsim.engines.layout import RowLayout
+from gossipsim.engines.layout import RowLayout, list_trainable_parameters
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.pytorch_checks import (
+    TRIAL_SAMPLES,
     agrees_with_autograd,
     build_trial_batch,
     choose_trial_loss,
@@ -38,6 +39,8 @@ from gossipsim.engines.pytorch_checks import (
 )
 from gossipsim.engines.refusals import Refusal
 from gossipsim.engines.task_edits import find_edited_loss
+from gossipsim.engines.tolerances import GRADIENT_TOLERANCE
+from gossipsim.optim.constraints.base import make_rows_contiguous
 from gossipsim.spec.introspection.python_code import CodeReport
 from gossipsim.tasks.closed_form import ClosedForm, Criterion, get_closed_form, get_criterion
 from gossipsim.tasks.task import Task
@@ -300,11 +303,6 @@ def _mark_probabilities(architecture: Architecture, loss: ClosedForm | Criterion
     return architecture._replace(layers=layers)
 
 
-def make_rows_contiguous(X: Tensor) -> Tensor:
-    """X (n, ...) or a copy, with each of its n parts contiguous."""
-    return X if X.is_contiguous() or X[0].is_contiguous() else X.contiguous()
-
-
 def _draw_dropout_mask(mask: Mask, inputs: Tensor, stream: Callable[[int], torch.Generator]) -> Tensor:
     """The factors of dropout for each node and sample, from the same random numbers as in PyTorch."""
     factors, keep_probability = inputs.new_empty(*inputs.shape[:2], *mask.drawn_shape), 1 - mask.probability
@@ -343,7 +341,8 @@ def _compile_and_check(
     models = iter_trial_models(config)
     model = next(models)
     training = trace_model(model, code, trial_inputs[0], batch_size)
-    evaluation = trace_model(next(models).eval(), code, inputs[0], batch_size)
+    evaluated_model = next(models).eval()
+    evaluation = trace_model(evaluated_model, code, inputs[0], batch_size)
     if any(isinstance(layer, Dropout) for layer in evaluation.layers):
         raise Unsupported("it applies dropout in evaluations")
     shape = tuple(model(trial_inputs.clone()).shape[1:])
@@ -370,6 +369,8 @@ def _compile_and_check(
             network.form = criterion
     if not _has_right_gradient(network, model, task, (trial_inputs, trial_targets), loss_fn):
         raise Unsupported("its compiled gradient differs from PyTorch's")
+    if not _has_right_evaluation(network, evaluated_model, inputs[:TRIAL_SAMPLES], targets[:TRIAL_SAMPLES], loss_fn):
+        raise Unsupported("its compiled evaluation differs from PyTorch's")
     return network
 
 
@@ -402,3 +403,21 @@ def _has_right_gradient(
 
     with global_stream(generator(0, None, "dropout")):
         return agrees_with_autograd(gradient, model, task, batch, loss_fn)
+
+
+@torch.no_grad()
+def _has_right_evaluation(
+    network: CompiledModel, model: torch.nn.Module, inputs: Tensor, targets: Tensor, loss_fn: Callable[..., Tensor]
+) -> bool:
+    """Whether the outputs in evaluation mode agree with the model's, and a compiled loss with `loss_fn`."""
+    row = torch.cat([p.reshape(-1) for p in list_trainable_parameters(model)])
+    expected = model(inputs.clone())
+    tolerance = GRADIENT_TOLERANCE[row.dtype]
+    # The terms of an output or a loss may cancel, so their errors are measured against the largest output.
+    error_of_outputs = tolerance * float(expected.abs().max())
+    if not torch.allclose(network.outputs(row, inputs), expected, rtol=0, atol=error_of_outputs):
+        return False
+    if network.form is None:
+        return True
+    loss = float(network.losses(row, inputs[None], targets[None]))
+    return math.isclose(loss, float(loss_fn(expected, targets)), rel_tol=tolerance, abs_tol=error_of_outputs)

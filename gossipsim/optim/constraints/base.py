@@ -170,12 +170,12 @@ def broadcast_per_row(scalars: Sequence[float], X: Tensor) -> Tensor:
 
 def as_vectors(X: Tensor) -> Tensor:
     """X (rows, *shape) as (rows, numel), with contiguous rows."""
-    return make_rows_contiguous(X.reshape(len(X), -1))
+    return make_rows_contiguous(X.reshape(X.shape[0], -1))
 
 
 def make_rows_contiguous(X: Tensor) -> Tensor:
     """X (rows, *shape) with contiguous rows, copied if necessary: bits of sums depend on the order in memory."""
-    return X if X[0].is_contiguous() else X.contiguous()
+    return X if X.is_contiguous() or X[0].is_contiguous() else X.contiguous()
 
 
 Radius = float | str | Callable[[str, tuple[int, ...]], float]
