@@ -722,6 +722,11 @@ class Mix(MixState):
             X[self._list_hosted(~self._working)] = x
         self._server_rank = None
 
+    @property
+    def awaits_equal_rows(self) -> bool:
+        """Whether :meth:`catch_up` will give the server's model to all hosted nodes."""
+        return self._deferred == self._update_from_server and self._working is None
+
     def _list_hosted(self, chosen: Mask) -> list[int]:
         """The rows of the hosted nodes in a mask (N,)."""
         hosted = self.world.hosted

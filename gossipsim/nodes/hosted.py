@@ -153,7 +153,7 @@ class HostedModels:
         return self.oracles.step_rule is not None and (self.config.names_step_size or not self.oracles.has_default_rule)
 
     @cached_property
-    def _averages_iterates(self) -> bool:
+    def averages_iterates(self) -> bool:
         return any(map(has_train_eval_modes, self.engine.optimizers))
 
     @contextmanager
@@ -162,7 +162,7 @@ class HostedModels:
 
         They differ from the training points for optimizers with `train()` and `eval()`, which average their iterates.
         """
-        if not self._averages_iterates:
+        if not self.averages_iterates:
             yield
             return
         averaging = self.engine.optimizers

@@ -670,6 +670,7 @@ class Nodes:
     template_optimizer: torch.optim.Optimizer = _delegate("_models.template_optimizer")
     oracles: Oracles = _delegate("_models.oracles")
     has_given_step_size: bool = _delegate("_models.has_given_step_size")
+    averages_iterates: bool = _delegate("_models.averages_iterates")
     reader: BatchReader = _delegate("_models.reader")
     batches: Batches = _delegate("_models.context.batches")
     streams: Streams = _delegate("_models.context.streams")

@@ -30,17 +30,24 @@ class NonFiniteNode(NamedTuple):
 
 
 class ConsensusState:
-    """The mean of the rows, the distances to it and the batch loss after a step. Their first access is collective."""
+    """The mean of the rows, the distances to it and the batch loss after a step. Their first access is collective.
 
-    def __init__(self, reported: ReportedModel) -> None:
+    Args:
+        has_equal_rows: Whether the hosted rows are known to be equal. Only the first is read then, with the same bits.
+    """
+
+    def __init__(self, reported: ReportedModel, *, has_equal_rows: bool = False) -> None:
         self._reported = reported
         self._nodes = reported.nodes
+        self._distinct_rows = reported.nodes.X[:1] if has_equal_rows else reported.nodes.X
 
     @cached_property
     def mean(self) -> torch.Tensor:
         """The mean of the reported nodes' rows, (d,)."""
         nodes = self._nodes
-        return nodes.X[0] if nodes.world.nodes == nodes.world.size == 1 else self._reported.mean(nodes.X)
+        if nodes.world.nodes == nodes.world.size == 1:
+            return nodes.X[0]
+        return self._reported.mean(self._distinct_rows.expand_as(nodes.X))
 
     @cached_property
     def model(self) -> torch.Tensor:
@@ -64,7 +71,8 @@ class ConsensusState:
         mean = self.mean
         if self._nodes.world.nodes == 1:
             return torch.zeros(1, dtype=torch.float64)
-        return self._reported.gather_per_node(measure_distances(self._nodes.X, mean, self._reported.shared_columns))
+        distances = measure_distances(self._distinct_rows, mean, self._reported.shared_columns)
+        return self._reported.gather_per_node(distances.expand(len(self._nodes)).contiguous())
 
     @cached_property
     def batch_loss(self) -> tuple[float, bool]:

@@ -70,7 +70,8 @@ class RecordWriter:
 
     def _write_now(self, due: Due) -> None:
         self.evaluator.select_samples(is_last=due.is_last)
-        state = ConsensusState(self.evaluator.reported)
+        has_equal_rows = self.mix.awaits_equal_rows and not self.nodes.averages_iterates
+        state = ConsensusState(self.evaluator.reported, has_equal_rows=has_equal_rows)
         if self._kept_batch_loss is not None:
             state.batch_loss = self._kept_batch_loss
         if due.fields:

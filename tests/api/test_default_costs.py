@@ -7,6 +7,8 @@ import torch
 
 import gossipsim as gs
 from gossipsim.network.schedule import ScheduledNetwork
+from gossipsim.trainers import consensus
+from tests.engines.averaged import Averaged
 
 
 @pytest.mark.slow
@@ -39,16 +41,32 @@ class EagerFedAvg(gs.strategies.FedAvg):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
-def test_idle_clients_catch_up_before_each_record(processes):
+@pytest.mark.parametrize(
+    ("processes", "transport", "optimizer"), [(1, "", "SGD"), (2, "", "SGD"), (5, "gloo", "SGD"), (1, "", Averaged)]
+)
+def test_idle_clients_catch_up_before_each_record(processes, transport, optimizer, monkeypatch):
+    if transport:
+        monkeypatch.setenv("GOSSIPSIM_TRANSPORT", transport)
     x = torch.randn(120, 4, generator=torch.Generator().manual_seed(0))
     options = {"nodes": 12, "steps": 30, "eval_every": 7, "batch_size": 4, "processes": processes}
+    options |= {"optimizer": optimizer, "lr": 0.1}
     lagging, eager = (
         gs.train("MLP", (x, (x[:, 0] > 0).long()), strategy=cls(local_steps=2, participation=0.25), **options).runs[0]
         for cls in (gs.strategies.FedAvg, EagerFedAvg)
     )
-    assert (lagging.history, lagging.steps) == (eager.history, eager.steps)
+    assert (lagging.history, lagging.steps, lagging.frames()) == (eager.history, eager.steps, eager.frames())
     np.testing.assert_array_equal(lagging.parameters(), eager.parameters())
+
+
+def test_clients_with_the_model_of_the_server_share_one_distance(in_tmp_path, monkeypatch):
+    heights, measure = [], consensus.measure_distances
+    monkeypatch.setattr(consensus, "measure_distances", lambda X, *rest: heights.append(len(X)) or measure(X, *rest))
+    strategy = gs.strategies.FedAvg(local_steps=2, participation=0.5)
+    (run,) = gs.train(
+        gs.models.Vector, gs.tasks.QuadraticTask(), nodes=4, strategy=strategy, steps=4, eval_every=1
+    ).runs
+    assert heights == [4, 4, 1, 4, 1]  # within a round, the clients differ
+    assert [record["consensus"] > 1e-10 for record in run.history] == [False, True, False, True, False]
 
 
 @pytest.mark.parametrize(("bridge", "is_connected"), [(0, True), (517, True), (None, False)])
