@@ -43,6 +43,12 @@ MAX_SNAPSHOT_NODES = 256
 MAX_SNAPSHOTS = 100
 """Maximum number of evenly spaced snapshots, and of further ones at evaluations."""
 
+SHORT_RUN_SNAPSHOTS, SHORT_RUN_SPACING = 32, 8
+"""A short run has up to this many evenly spaced snapshots, until they are this many steps apart.
+
+The snapshot of a small model costs about half a round, and 16 to 32 frames are enough to follow an animation.
+"""
+
 LARGE_MODEL_PARAMETERS, LARGE_MODEL_SPACING = 1_000_000, 16
 """With more parameters, snapshots between evaluations are at least this many steps apart.
 
@@ -190,6 +196,8 @@ class Snapshots:
 
         >>> Snapshots.plan(nodes=8, total=1000, evaluation=300, requested=None)
         Snapshots(every=16, evaluations=300)
+        >>> [Snapshots.plan(nodes=8, total=total, evaluation=None, requested=None).every for total in (30, 100, 300)]
+        [1, 4, 8]
         >>> Snapshots.plan(nodes=1, total=1000, evaluation=300, requested=None)
         Snapshots(every=0, evaluations=0)
         """
@@ -202,7 +210,8 @@ class Snapshots:
             evaluations *= _next_power_of_two(-(-total // (evaluations * MAX_SNAPSHOTS)))
         if not between_evaluations:
             return cls(ONLY_AT_ENDS, evaluations)
-        every = _next_power_of_two(-(-total // MAX_SNAPSHOTS))
+        least_spacing = min(-(-total // SHORT_RUN_SNAPSHOTS), SHORT_RUN_SPACING)
+        every = _next_power_of_two(max(least_spacing, -(-total // MAX_SNAPSHOTS)))
         if parameters > LARGE_MODEL_PARAMETERS:
             every = max(every, LARGE_MODEL_SPACING)
         return cls(every, evaluations)

@@ -85,7 +85,7 @@ def test_snapshots_are_thinned_to_at_most_a_hundred(nodes, options, expected):
 
 @pytest.mark.parametrize(
     ("parameters", "options", "every"),
-    [(10**6, {}, 1), (10**6 + 1, {}, 16), (10**7, {"steps": 6400}, 64), (10**7, {"log": {"nodes": 2}}, 2)],
+    [(10**6, {}, 2), (10**6 + 1, {}, 16), (10**7, {"steps": 6400}, 64), (10**7, {"log": {"nodes": 2}}, 2)],
 )
 def test_large_models_have_fewer_snapshots_unless_they_are_requested(parameters, options, every):
     trainer = SupervisedTrainer(**{"steps": 50, "eval_every": 25} | options)

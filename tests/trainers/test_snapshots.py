@@ -76,7 +76,7 @@ def test_snapshot_numbers_have_six_digits(tmp_path: Path) -> None:
 def test_run_has_at_most_about_200_snapshots(total: int, evaluation: int | None) -> None:
     frames = Snapshots.plan(nodes=8, total=total, evaluation=evaluation, requested=None)
     due = [step for step in range(total + 1) if frames.due(step) or step == total]
-    assert min(total + 1, 51) <= len(due) <= 202
+    assert min(total + 1, 17 if total <= 400 else 51) <= len(due) <= 202
     assert due[0] == 0
     if evaluation is not None and total // evaluation <= 100:
         assert set(range(0, total, evaluation)) <= set(due)

@@ -22,7 +22,7 @@ def plan_monitoring(**options):
     [
         ({}, "399 evaluations", 'set eval_every=80 and monitor="light"'),
         ({"monitor": "light"}, "399 evaluations", "set eval_every=80"),
-        ({"eval_every": 200}, "1 evaluation and 118 records", 'set monitor="light"'),  # the multiples of 4 or 10
+        ({"eval_every": 200}, "1 evaluation and 78 records", 'set monitor="light"'),  # the multiples of 8 or 10
         ({"monitor": "light", "eval_every": "log"}, "23 evaluations", "set eval_every=80"),
         ({"monitor": "light", "steps": None, "epochs": 80}, "39 evaluations", "set eval_every=16"),
         ({"monitor": "light", "eval_every": None, "log": {"nodes": 8}}, "49 records", "remove nodes from log"),
