@@ -140,7 +140,6 @@ def build_mixing_plan(W: Matrix, world: World, *, from_differences: bool = False
     """
     messages_per_node = W.shape[1] // world.nodes
     hosted = range(world.hosted.start * messages_per_node, world.hosted.stop * messages_per_node)
-    block_stops = np.array([block.stop for block in world.blocks])
 
     # W is in CSR format and the hosted nodes are consecutive, so their entries are one slice of it.
     starts = W.indptr[world.hosted.start : world.hosted.stop + 1].astype(np.int64)
@@ -150,12 +149,17 @@ def build_mixing_plan(W: Matrix, world: World, *, from_differences: bool = False
     starts -= starts[0]
 
     # Each remote row arrives once, however many hosted nodes need it. Ascending IDs are also ordered by their hosts.
-    is_remote = (sources < hosted.start) | (sources >= hosted.stop)
-    halo = np.unique(sources[is_remote])
-    halo_ranks = np.searchsorted(block_stops, halo // messages_per_node, side="right")
-    peers, counts = np.unique(halo_ranks, return_counts=True)
+    halo = sources[:0]
+    positions = sources
     sends = []
+    receives = []
     if world.size > 1:
+        block_stops = np.array([block.stop for block in world.blocks])
+        halo = np.unique(sources[(sources < hosted.start) | (sources >= hosted.stop)])
+        positions = _locate(sources, hosted, halo)
+        halo_ranks = np.searchsorted(block_stops, halo // messages_per_node, side="right")
+        peers, counts = np.unique(halo_ranks, return_counts=True)
+        receives = list(zip(peers.tolist(), counts.tolist(), strict=True))
         sends = _plan_sends(W, hosted, entries, block_stops, world.device)
 
     # With the identity, as for a single node, an exchange skips the kernel.
@@ -168,10 +172,10 @@ def build_mixing_plan(W: Matrix, world: World, *, from_differences: bool = False
     return MixingPlan(
         rows=len(world.hosted),
         starts=starts,
-        positions=_locate(sources, hosted, halo),
+        positions=positions,
         weights=weights,
         sends=sends,
-        receives=list(zip(peers.tolist(), counts.tolist(), strict=True)),
+        receives=receives,
         identity=identity,
         hosted=hosted,
         halo=halo,
@@ -295,6 +299,9 @@ def find_repeated_sums(
     degrees = np.diff(starts)
     is_candidate = np.zeros(len(degrees), dtype=bool)
     is_candidate[1:] = (degrees[1:] == degrees[:-1]) & (degrees[1:] >= _MIN_TERMS_TO_COPY)
+    if is_candidate.any():  # the first terms rule out most, which matters for a new graph per round
+        first_terms = positions.take(starts[:-1], mode="clip")
+        is_candidate[1:] &= first_terms[1:] == first_terms[:-1]
     if not is_candidate.any():
         return is_candidate
 

@@ -3,6 +3,7 @@
 import random
 import re
 from functools import partial
+from types import SimpleNamespace
 
 import networkx as nx
 import numpy as np
@@ -124,3 +125,15 @@ def test_advice_about_attributes_can_be_pasted(name, edges):
     network = Network(3, graph, eval(re.search(r"mixing=(.*?\))", warning)[1], {"gossipsim": gs}))
     np.testing.assert_allclose(6 * network.matrix(0).toarray(), [[2, 3, 1], [3, 3, 0], [1, 0, 5]])
     assert network.problems(frozenset()) == ([], [])
+
+
+@pytest.mark.parametrize("kind", [nx.Graph, nx.MultiGraph])
+@pytest.mark.parametrize("order", [[0, 1, 2, 3], [2, 0, 3, 1]])
+def test_weights_of_a_later_round_ignore_loops_duplicates_and_the_order_of_nodes(kind, order):
+    def make_star(_):
+        star = kind()
+        star.add_nodes_from(order)
+        star.add_edges_from([(0, 1), (0, 2), (3, 0), (0, 3), (2, 2)], weight=7)
+        return star
+
+    np.testing.assert_array_equal(Network(4, SimpleNamespace(graph=make_star)).matrix(20).toarray(), STAR_W)
