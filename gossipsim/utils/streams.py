@@ -93,6 +93,16 @@ def _generate_words(sequence: np.random.SeedSequence) -> NDArray[np.uint32]:
     return words
 
 
+class _QuickSeed(np.random.SeedSequence):
+    """A seed for MT19937, which always asks for its 624 words."""
+
+    def generate_state(self, n_words: int, dtype: Any = np.uint32) -> NDArray[Any]:
+        if (n_words, dtype) == (_MT_WORDS, np.uint32):
+            return _generate_words(self)
+        words: NDArray[Any] = super().generate_state(n_words, dtype)
+        return words
+
+
 def _words_to_state(words: NDArray[np.unsignedinteger[Any]]) -> torch.Tensor:
     """The state of a generator on the CPU with these 624 words of 32 bits."""
     words[0] = 1 << 31  # as numpy's MT19937 does: not all bits are zero
@@ -211,7 +221,7 @@ class seed_non_torch_rngs:  # noqa: N801  as global_stream
     def __enter__(self) -> seed_non_torch_rngs:
         self._outside_numpy = get_bit_generator()
         self._outside_python = random.getstate()
-        set_bit_generator(np.random.MT19937(self._seed))
+        set_bit_generator(np.random.MT19937(_QuickSeed(self._seed)))
         random.seed(self._seed)
         return self
 

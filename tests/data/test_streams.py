@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from gossipsim import testing
-from gossipsim.utils.streams import derive_seed_sequence, generator, global_stream
+from gossipsim.utils.streams import derive_seed_sequence, generator, global_stream, seed_non_torch_rngs
 
 
 @pytest.mark.slow
@@ -25,6 +25,13 @@ def test_stream_matches_numpy_mersenne_twister() -> None:
     words = twister.random_raw(16)[1::2]  # torch takes two words for an int64 and keeps the second
     drawn = torch.randint(0, 2**31, (8,), generator=stream).numpy()
     assert np.array_equal(drawn, words % 2**31)
+
+
+@pytest.mark.parametrize("seed", [0, 2**64 - 1])
+def test_seeded_numpy_draws_the_numbers_of_its_own_twister(seed):
+    with seed_non_torch_rngs(seed):
+        drawn = np.random.rand(700)
+    assert np.array_equal(drawn, np.random.RandomState(np.random.MT19937(seed)).rand(700))
 
 
 @pytest.mark.parametrize(("first", "second"), [((0, 1, "a"), (1, 0, "a")), ((1, 11, "a"), (11, 1, "a"))])
