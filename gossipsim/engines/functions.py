@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import replace
 
 import numpy as np
@@ -126,7 +126,10 @@ class FunctionEngine(StackedEngine):
         if self._needs_finite and not is_finite([self._gradients]):
             raise Unstackable("nodes with a non-finite gradient skip their step")
         block.parameters[0].grad = self._gradients
-        with self._undo_failed_step(block.optimizer) if self._context.config.user_optimizer else nullcontext():
+        if not self._context.config.user_optimizer:
+            step_without_hooks(block.optimizer)
+            return
+        with self._undo_failed_step(block.optimizer):
             step_without_hooks(block.optimizer)
 
     @contextmanager
@@ -236,9 +239,11 @@ class FunctionEngine(StackedEngine):
                     watch.has_mismatch = True
                 if not watch.direct_rounds:
                     return traced.evaluate(X, batch, G)
-        batches = [None] * len(X) if positions is None else list(positions)
+        batches = [None] * len(self._objectives) if positions is None else list(positions)
         if self._takes_numpy:
-            with self._forbid_random_draws() if needs_losses or self._guards_every_call else nullcontext():
+            if not (needs_losses or self._guards_every_call):
+                return self._call_numpy(X, batches, G, needs_losses=False)
+            with self._forbid_random_draws():
                 return self._call_numpy(X, batches, G, needs_losses=needs_losses)
         with self._forbid_random_draws(), torch.set_grad_enabled(G is not None):
             return self._call_torch(X, batches, G)
@@ -272,8 +277,8 @@ class FunctionEngine(StackedEngine):
     def _call_numpy(
         self, X: Tensor, batches: Sequence[Tensor | None], G: Tensor | None, *, needs_losses: bool
     ) -> list[float]:
-        points = self._copy_points(X) if needs_losses else [None] * len(X)
-        gradients: Iterable[tuple[Array, Array] | None] = [None] * len(X)
+        points = self._copy_points(X) if needs_losses else [None] * len(batches)
+        gradients: Iterable[tuple[Array, Array] | None] = [None] * len(batches)
         if G is not None:
             gradients = zip(self._copy_points(X), _list_rows(G.numpy(), self._shape), strict=True)
         return list(map(NodeObjective.evaluate_array, self._objectives, points, batches, gradients))
@@ -299,6 +304,8 @@ class FunctionEngine(StackedEngine):
 def _list_rows(X: Array, shape: Sequence[int]) -> list[Array]:
     """Views of the rows, which are arrays even for a scalar variable."""
     shaped = X.reshape(shape)
+    if shaped.ndim > 1:
+        return list(shaped)
     return [shaped[k, ...] for k in range(len(shaped))]
 
 

@@ -55,19 +55,26 @@ class StepSample:
 
     def compute_gradients(self, rows: Sequence[int], points: Tensor | None, G: Tensor, keep_losses: bool) -> None:
         """See :meth:`Engine.compute_gradients`."""
-        if not self.differentiated:  # the usual case: one gradient per step
-            self._compute_first_gradients(rows, points, G, keep_losses)
-            return
+        call_engine = self._supervisor.call_engine
+        first = rows
+        further: Sequence[int] = ()
+        if self.differentiated:  # under `nodes.only`, possibly just some nodes have computed their first gradient
+            first = [k for k in rows if k not in self.differentiated]
+            further = [k for k in rows if k in self.differentiated]
 
-        # Under `nodes.only`, it is possible that only some nodes have computed their first gradient.
-        first = [k for k in rows if k not in self.differentiated]
-        further = [k for k in rows if k in self.differentiated]
         if first or not further:
-            self._compute_first_gradients(first, points, G, keep_losses)
-        if not further:
-            return
-        with self._undo_effects(further):
-            self._call_engine(further, points, G, keep_losses=False)
+            self.drop_stand_ins(first)
+            # Copying all streams in every step would be slow, so each is copied when the gradient first uses it.
+            self._context.streams.on_use = self._note_start
+            try:
+                call_engine(lambda engine, pending: engine.compute_gradients(pending, points, G, keep_losses), first)
+            finally:
+                self._context.streams.on_use = None
+            # A range of all nodes costs less than a set.
+            self.differentiated = {*self.differentiated, *first} if self.differentiated else first
+        if further:
+            with self._undo_effects(further):
+                call_engine(lambda engine, pending: engine.compute_gradients(pending, points, G, False), further)
 
     def answer(self, rows: Sequence[int], queries: Sequence[Query], outs: Sequence[Tensor], round_: int) -> None:
         """:meth:`Engine.answer` for a call, which has a query per sample if it asks for their single gradients."""
@@ -144,29 +151,6 @@ class StepSample:
     def _has_stand_in(self, k: int, round_: int) -> bool:
         """Whether node k has a stand-in from this round. Calls in earlier rounds belong to the previous step."""
         return k in self._stand_ins and self._stand_ins[k][0] == round_
-
-    def _compute_first_gradients(
-        self, rows: Sequence[int], points: Tensor | None, G: Tensor, keep_losses: bool
-    ) -> None:
-        self.drop_stand_ins(rows)
-
-        # Copying all streams in every step would be slow, so each is copied when the gradient first uses it.
-        streams = self._context.streams
-        streams.on_use = self._note_start
-        try:
-            self._call_engine(rows, points, G, keep_losses)
-        finally:
-            streams.on_use = None
-
-        if self.differentiated:
-            self.differentiated = {*self.differentiated, *rows}
-        else:
-            self.differentiated = rows  # a range of all nodes costs less than a set
-
-    def _call_engine(self, rows: Sequence[int], points: Tensor | None, G: Tensor, keep_losses: bool) -> None:
-        self._supervisor.call_engine(
-            lambda engine, pending: engine.compute_gradients(pending, points, G, keep_losses), rows
-        )
 
     def _note_start(self, purpose: str, k: int, stream: torch.Generator) -> None:
         if purpose in REPEATED_STREAMS and purpose not in self._starts.setdefault(k, {}):
