@@ -3,11 +3,13 @@
 import json
 import sys
 from dataclasses import replace
+from functools import partial
 
 from gossipsim.results.reading import load
 from gossipsim.results.report import Provenance, hide_paths_in_labels
 from gossipsim.results.report.figures.draw import digest_contents, open_drawings
-from gossipsim.results.report.figures.workers import serve
+from gossipsim.results.report.figures.saving import Plot, encode_preview
+from gossipsim.results.report.figures.workers import Drawing, serve
 from gossipsim.utils.freed_memory import reduce_garbage_collection
 
 
@@ -17,7 +19,12 @@ def main(directory: str, metric: str, within: str, digest: str) -> None:
     provenance = Provenance.of(results)
     if digest_contents(results, provenance) == digest:
         with open_drawings(results, provenance, metric or None) as drawings:
-            serve(drawings)
+            serve([partial(_draw_with_previews, drawing) for drawing in drawings])
+
+
+def _draw_with_previews(drawing: Drawing) -> list[Plot]:
+    """The page is written by one process, which would otherwise make all previews while the other cores are idle."""
+    return [replace(plot, preview=encode_preview(plot.png)) for plot in drawing()]
 
 
 if __name__ == "__main__":

@@ -163,7 +163,7 @@ def test_a_large_experiment_has_a_page_below_eight_megabytes(tmp_path: Path) -> 
         (run.directory / "nodes.jsonl").write_text(text)
     results = load(directory)
     source = render_page(results, [], Provenance.of(results))
-    assert len(source.encode()) < 8_000_000 - 1.4 * MAX_EMBEDDED_BYTES
+    assert len(source.encode()) < 8_000_000 - 1.05 * MAX_EMBEDDED_BYTES
     assert source.count('data-first="1"') == MAX_LINES
     assert re.search(r"\d+ of 300 cells, one seed each", source)
 

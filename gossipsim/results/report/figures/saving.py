@@ -1,11 +1,14 @@
 """Saves a figure as PNG, PDF and SVG, with the key and the version in its metadata."""
 
+import base64
+import io
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import matplotlib as mpl
 from matplotlib.figure import Figure
+from PIL import Image
 
 from gossipsim.results.report.provenance import Provenance
 from gossipsim.utils.progress import note_progress
@@ -33,12 +36,22 @@ class Plot:
     """Its metric and the path or counter on its horizontal axis, if a report can open with it."""
     call: str = ""
     """The method of the results that draws it again, with its arguments."""
+    preview: str = ""
+    """The result of :func:`encode_preview`, if the process that drew the figure has already computed it."""
 
 
 def is_wide(png: Path) -> bool:
     """Whether a saved figure is wider than 5 inches. Bytes 16 to 20 of a PNG file are its width."""
     with png.open("rb") as file:
         return int.from_bytes(file.read(20)[16:], "big") > 5 * _DPI
+
+
+def encode_preview(png: Path) -> str:
+    """A figure for the page, in base64. It has few colors, so with a palette its PNG file is a third of the size."""
+    content = io.BytesIO()
+    with Image.open(png) as image:
+        image.convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE).save(content, "png")
+    return base64.b64encode(content.getvalue()).decode()
 
 
 def save_plot(figure: Figure, plot: Plot, provenance: Provenance) -> None:

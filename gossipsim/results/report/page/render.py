@@ -2,7 +2,6 @@
 
 import base64
 import gzip
-import io
 import json
 import re
 import string
@@ -13,7 +12,6 @@ from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined, Template
 from markupsafe import Markup
-from PIL import Image
 
 from gossipsim.results.cell_names import CellNames, name_section
 from gossipsim.results.cells import (
@@ -37,7 +35,7 @@ from gossipsim.results.report.composition import Composition
 from gossipsim.results.report.costs import build_cost_table, build_traffic_table, has_network_traffic
 from gossipsim.results.report.facets import choose_facets, list_settings
 from gossipsim.results.report.figures.partition import Placement, collect_placements
-from gossipsim.results.report.figures.saving import Plot, is_wide
+from gossipsim.results.report.figures.saving import Plot, encode_preview, is_wide
 from gossipsim.results.report.opening import Opening, choose_opening
 from gossipsim.results.report.page import sections, svg
 from gossipsim.results.report.page.explorer import MAX_NUMBERS, Explorer, build_explorer, format_script_json
@@ -62,7 +60,7 @@ from gossipsim.utils.containers import flatten_nested
 from gossipsim.utils.text import escape_markdown
 
 # These keep the page below 8 MB, whatever the experiment; what is beyond them is in the experiment's folder.
-MAX_EMBEDDED_BYTES = 2_400_000  # bytes of images
+MAX_EMBEDDED_BYTES = 3_200_000  # of images in base64
 MAX_RUNS = 1000
 
 _ESCAPES = "<!-- escapes -->"
@@ -242,22 +240,13 @@ def _embed_pictures(results: Study, plots: Sequence[Plot]) -> dict[Path, Picture
         caption = f"{_describe_plot(results, plot)} {plot.note}".rstrip()
         picture = Picture(plot.title, path, None, caption, is_wide(plot.png), _format_call(results, plot))
         if bytes_left >= 0:
-            preview = _compress_preview(plot.png)
-            drawing = gzip.compress(plot.png.with_suffix(".svg").read_bytes(), mtime=0)
+            preview = plot.preview or encode_preview(plot.png)
+            drawing = base64.b64encode(gzip.compress(plot.png.with_suffix(".svg").read_bytes(), mtime=0)).decode()
             bytes_left -= len(preview) + len(drawing)
             if bytes_left >= 0:
-                data = f"data:image/png;base64,{base64.b64encode(preview).decode()}"
-                picture = replace(picture, data=data, drawing=Markup(base64.b64encode(drawing).decode()))
+                picture = replace(picture, data=f"data:image/png;base64,{preview}", drawing=Markup(drawing))
         pictures[plot.png] = picture
     return pictures
-
-
-def _compress_preview(png: Path) -> bytes:
-    """A figure has few colors. With a palette, its PNG file is a third of the size."""
-    content = io.BytesIO()
-    with Image.open(png) as image:
-        image.convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE).save(content, "png")
-    return content.getvalue()
 
 
 def _describe_plot(results: Study, plot: Plot) -> str:
