@@ -79,7 +79,8 @@ def test_every_strategy_reports_its_remaining_nodes(train, name):
     optimizer = subjects.choose_optimizer(name) if name in subjects.OWN_STEPS else None
     results = train(TOLERANT[name], LEAVING, optimizer, steps=60)
     x = results.runs[0].parameters()[REMAINING].mean(0)
-    assert_model(results.model(), x)
+    if name != "LocalOnly":  # unrelated models have no average to load
+        assert_model(results.model(), x)
     assert results.runs[0].last["train_loss"] == compute_loss(x)
 
 
