@@ -17,6 +17,7 @@ from gossipsim.results import Run
 from gossipsim.results.archive import RUN_FILES, encode_archive
 from gossipsim.results.metrics import RECORDED_COUNTERS
 from gossipsim.results.run_record import REVISION
+from gossipsim.spec.given import GIVEN
 
 TOLERANCE = 1e-3
 """For losses. Another processor rounds differently, and hundreds of steps in float32 amplify that."""
@@ -55,7 +56,8 @@ def main() -> None:
     parser.add_argument("archive", type=Path)
     archive = parser.parse_args().archive
     results = gs.load(archive)
-    stored = next(run for run in results.winners.runs if run.status == "complete" and run.revision < REVISION)
+    unchecked = (run for run in results.winners.runs if run.status == "complete" and run.revision < REVISION)
+    stored = next(run for run in unchecked if GIVEN not in str(run.spec))  # only their script can build such objects
     difference = compare_records(stored, repeat_run(stored))
     if not difference <= TOLERANCE:
         raise SystemExit(f"{archive}: the run differs by {difference:.2g}; train the study again")
