@@ -640,7 +640,8 @@ class Network:
         graph = self._read_checked_graph(round)
         numbers = self._get_node_numbers(graph)
         is_in_order = list(map(numbers.__getitem__, graph)) == list(range(self.nodes))
-        return graph if is_in_order else _normalize_graph(graph, numbers)
+        # A filtered view is frozen. It can list an undirected edge for only one of its ends.
+        return graph if is_in_order and not nx.is_frozen(graph) else _normalize_graph(graph, numbers)
 
     def _build_matrix(self, round: int) -> Matrix:  # noqa: A002
         if round and type(self.weights) in _WEIGHTS_BY_DEGREES:  # they fit any graph, and the checks take as long

@@ -137,3 +137,10 @@ def test_weights_of_a_later_round_ignore_loops_duplicates_and_the_order_of_nodes
         return star
 
     np.testing.assert_array_equal(Network(4, SimpleNamespace(graph=make_star)).matrix(20).toarray(), STAR_W)
+
+
+def test_a_view_that_keeps_one_direction_of_each_edge_is_undirected():
+    def make_star(_):
+        return nx.subgraph_view(nx.complete_graph(4), filter_edge=lambda u, v: u == 0)
+
+    np.testing.assert_array_equal(Network(4, SimpleNamespace(graph=make_star)).matrix(20).toarray(), STAR_W)
