@@ -166,6 +166,22 @@ def test_binary_cross_entropy_of_a_saturated_sigmoid_has_the_gradient_of_pytorch
     torch.testing.assert_close(nodes.grad(at), loop.grad(at), rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("head", [nn.Sigmoid, partial(nn.Softmax, dim=1)])
+@pytest.mark.parametrize("logit", [-88.0, -95.0, -160.0])
+def test_tiny_probabilities_have_the_binary_cross_entropy_of_pytorch(head, logit):
+    def build_model():
+        return SIGMOID()[:-1].append(head())
+
+    nodes = build_nodes("fast", build_model, loss=nn.BCELoss(), targets=NUMBERS.round(), dtype=torch.float32)
+    row = torch.zeros_like(nodes.X[0])
+    row[-3] = logit  # the first bias of the last layer
+    outputs = nodes.compiled.outputs(row, torch.zeros(1, *nodes.task.input_shape))
+    expected = head()(torch.tensor([[logit, 0.0, 0.0]]))
+    losses = [functional.binary_cross_entropy(p, torch.ones(1, 3), reduction="none") for p in (outputs, expected)]
+    torch.testing.assert_close(*losses, rtol=1e-4, atol=0)
+
+
 @pytest.mark.slow
 def test_a_basic_network_keeps_its_loss_in_autograd_unless_it_is_too_small_for_that(monkeypatch):
     build = partial(build_nodes, model=LOG_SOFTMAX, loss=functional.nll_loss)

@@ -40,6 +40,9 @@ ZERO, BIAS, OUTPUT = range(3)
 Matrix = tuple[Floats, ShortIntegers, ShortIntegers]
 """Numbers, the offsets of the rows, and those of the columns."""
 
+TINY_EXPONENT = -87.0
+"""Below this, `exp_nonpositive` rounds up in float32. That matters for a probability, since a loss takes its log."""
+
 SATURATION = 0.99
 """The probability above which rounding it to float32 changes 1 - p by more than 3e-6 of its value."""
 
@@ -190,6 +193,9 @@ def sigmoid(count: int, x: Floats, out: Floats, derivatives: Floats) -> None:
     for k in range(count):
         y = _compute_sigmoid(x[k])
         out[k], derivatives[k] = y, y * (1 - y)
+    for k in range(count):  # apart from the first loop, which is vectorized
+        if x[k] < TINY_EXPONENT:
+            out[k] = derivatives[k] = 1 / (1 + math.exp(-x[k]))
 
 
 @native(contracts=True)
@@ -394,7 +400,8 @@ def softmax(count: int, size: int, samples: ShortIntegers, members: ShortInteger
         for j in range(1, size):
             largest = max(largest, x[first + members[j]])
         for j in range(size):
-            out[first + members[j]] = exp_nonpositive(x[first + members[j]] - largest)
+            exponent = x[first + members[j]] - largest
+            out[first + members[j]] = math.exp(exponent) if exponent < TINY_EXPONENT else exp_nonpositive(exponent)
             sum_ += out[first + members[j]]
         for j in range(size):
             out[first + members[j]] /= sum_
