@@ -1,8 +1,9 @@
-"""Draws the figures of the gallery and the tutorials again, and prints the seconds of each script.
+"""Draws the figures of the gallery, the tutorials and the README again, and prints the seconds of each script.
 
     python docs/draw.py [NAME...]
 
-A name is that of a script in examples/gallery, such as `privacy`, or `tutorials`. Without names, all are drawn.
+A name is that of a script in examples/gallery, such as `privacy`, or `tutorials` or `readme`.
+Without names, all are drawn.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ from __future__ import annotations
 import argparse
 import io
 import runpy
+import subprocess
+import sys
 import tempfile
 import time
 from contextlib import chdir, redirect_stdout
@@ -21,7 +24,7 @@ from PIL import Image
 DOCS = Path(__file__).resolve().parent
 SCRIPTS = {script.stem: script for script in sorted((DOCS.parent / "examples" / "gallery").glob("*.py"))}
 ASSETS = DOCS / "assets" / "gallery"
-NAMES = [*SCRIPTS, "tutorials"]
+NAMES = [*SCRIPTS, "tutorials", "readme"]
 
 
 def store_figure(name: str) -> None:
@@ -39,8 +42,16 @@ def draw_script(name: str) -> None:
     plt.close("all")
 
 
+def draw_readme() -> None:
+    """Runs the README's experiment with ten seeds, and takes the picture of its report."""
+    photograph_report = runpy.run_path(str(DOCS / "screenshot.py"))["photograph_report"]
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        subprocess.check_output([sys.executable, "-m", "gossipsim", "run", "pruning", "--seeds", "0:10"])
+        photograph_report(Path("workflow/pruning/exp_0001/report.html"), DOCS / "assets" / "pruning.png")
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Draws the figures of the gallery and the tutorials again.")
+    parser = argparse.ArgumentParser(description="Draws the figures of the manual and the README again.")
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(NAMES)}; default: all")
     names = parser.parse_args().names or NAMES
     if unknown := [name for name in names if name not in NAMES]:
@@ -51,6 +62,8 @@ def main() -> None:
         start_cpu = time.process_time()
         if name == "tutorials":
             runpy.run_path(str(DOCS / "tutorials" / "draw.py"))["main"]()
+        elif name == "readme":
+            draw_readme()
         else:
             draw_script(name)
         print(f"{name}: {time.perf_counter() - start:.0f} s ({time.process_time() - start_cpu:.0f} s of CPU)")

@@ -11,6 +11,7 @@ from __future__ import annotations
 import io
 import os
 import re
+import runpy
 import subprocess
 import sys
 import tempfile
@@ -114,6 +115,9 @@ def draw_page(page: Path) -> None:
             W = gs.network.MetropolisHastings()(GRAPH).toarray()
             draw_graph(W)
             draw_round(W)
+        if page.name == "frank_wolfe.md":
+            photograph_report = runpy.run_path(str(DOCS / "screenshot.py"))["photograph_report"]
+            photograph_report(Path("workflow/graphs/exp_0001/report.html"), DOCS / "assets" / "tutorial_report.png")
         if page.name == "paper.md":
             subprocess.run(
                 ["pdftoppm", "-png", "-singlefile", "-r", "110", "-y", "100", "-H", "780", "paper.pdf", "paper"],
