@@ -577,10 +577,6 @@ class Network:
         return cache[key]
 
     def _build_graph(self, round: int) -> Graph:  # noqa: A002
-        graph = self._read_checked_graph(round)
-        return _normalize_graph(graph, self._get_node_numbers(graph))
-
-    def _read_checked_graph(self, round: int) -> Graph:  # noqa: A002
         graph = self._read_raw_graph(round)
         if not isinstance(graph, nx.Graph):
             problem = f"{self.name}: graph({round}) must be a networkx graph, got {type(graph).__name__}"
@@ -590,7 +586,7 @@ class Network:
         if not self._numbers:
             self._numbers = number_nodes(graph)
             self.node_names = _list_node_names(graph, self._numbers)
-        return graph
+        return _normalize_graph(graph, self._get_node_numbers(graph))
 
     def _read_raw_graph(self, round: int) -> Any:  # noqa: A002
         if isinstance(self.topology, nx.Graph):
@@ -633,20 +629,10 @@ class Network:
             )
         return message + f"; use {PACKAGE}{suggested}, which takes the number of nodes"
 
-    def _read_numbered_graph(self, round: int) -> Graph:  # noqa: A002
-        """A graph that lists its nodes by their numbers. It may have attributes, self-loops and duplicate edges."""
-        if self.period is not None or round in self._graphs:  # a graph that is kept must be the one of its W
-            return self.graph(round)
-        graph = self._read_checked_graph(round)
-        numbers = self._get_node_numbers(graph)
-        is_in_order = list(map(numbers.__getitem__, graph)) == list(range(self.nodes))
-        # A filtered view is frozen. It can list an undirected edge for only one of its ends.
-        return graph if is_in_order and not nx.is_frozen(graph) else _normalize_graph(graph, numbers)
-
     def _build_matrix(self, round: int) -> Matrix:  # noqa: A002
-        if round and type(self.weights) in _WEIGHTS_BY_DEGREES:  # they fit any graph, and the checks take as long
-            return restore_float32_sums(self.weights(self._read_numbered_graph(round)))
         graph = self.graph(round)
+        if round and type(self.weights) in _WEIGHTS_BY_DEGREES:  # they fit any graph, and the checks take as long
+            return restore_float32_sums(self.weights(graph))
         try:
             given = self._read_raw_matrix(round)
             labels = MatrixLabels.of(given)
