@@ -6,11 +6,12 @@ import torch
 from torch import Tensor
 
 from gossipsim.compression.compressor import Compressor, Shapes
+from gossipsim.utils.attributes import get_attributes
 
 
 def has_fixed_payload(compressor: Compressor) -> bool:
     """Whether a compressor declares `fixed_payload`. A subclass that replaces `encode` must declare it again."""
-    for namespace in (getattr(compressor, "__dict__", {}), *map(vars, type(compressor).__mro__)):
+    for namespace in (get_attributes(compressor), *map(vars, type(compressor).__mro__)):
         if "fixed_payload" in namespace or "encode" in namespace:
             return bool(namespace.get("fixed_payload", False))
     return False

@@ -26,6 +26,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from gossipsim.spec.introspection.references import CONTAINERS, Snapshot, find_objects
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.user_code import is_user_object
 
 MAX_SEARCHED_ENTRIES = 64
@@ -130,7 +131,7 @@ def _has_opened(snapshot: Snapshot) -> bool:
 
 def _is_handle(value: Any) -> bool:
     """Whether an object belongs to its process, as a socket or a lock does: pickle refuses these."""
-    if getattr(value, "__dict__", None) and not isinstance(value, io.IOBase):  # its attributes decide
+    if get_attributes(value) and not isinstance(value, io.IOBase):  # its attributes decide
         return False
     if type(value) not in _is_handle_by_type:
         try:

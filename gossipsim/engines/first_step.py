@@ -16,6 +16,7 @@ from gossipsim.engines.node import needs_closure
 from gossipsim.engines.optimizer_state import BUILT_IN_PACKAGES
 from gossipsim.spec.caller import warn_caller
 from gossipsim.spec.introspection.python_code import read_code
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.trees import clone_tensors
@@ -80,4 +81,4 @@ def watch_step(optimizer: Optimizer, *, warns: bool) -> Iterator[None]:
 def _is_compiled(optimizer: Optimizer) -> bool:
     """Watching would not see into `torch.compile`, and would make it compile the step twice."""
     functions = filter(callable, read_code([optimizer.step]).objects.values())
-    return any("get_compiler_config" in getattr(function, "__dict__", ()) for function in functions)
+    return any("get_compiler_config" in get_attributes(function) for function in functions)

@@ -17,6 +17,7 @@ from gossipsim.spec.config.sweep import advise_sweep, is_spec_path
 from gossipsim.spec.given import constant_to_spec, find_object_paths, is_instance, object_to_spec
 from gossipsim.spec.plain import to_plain
 from gossipsim.spec.short_names import expand_short_name
+from gossipsim.utils.attributes import get_attributes
 
 
 def sweep(*values: Any, **named: Any) -> Sweep[Any]:
@@ -90,7 +91,7 @@ def refuse_misplaced_choices(arguments: Mapping[str, object]) -> None:
                 raise ConfigError([f"{argument}: {ONLY_METHODS_ARE_TUNED}"])
             if isinstance(value, functools.partial):
                 continue  # after its __dict__ was read, Python no longer merges it into another partial
-            for name, part in getattr(value, "__dict__", {}).items():
+            for name, part in get_attributes(value).items():
                 if isinstance(part, Sweep | Tune):
                     remedy = f"pass functools.partial({type(value).__name__}, {name}={part!r})"
                     problem = f"{name} cannot be swept or tuned inside an object that is already created"

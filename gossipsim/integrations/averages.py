@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.utils.data import Dataset
 
 from gossipsim.integrations.own_loop.untrained import is_dense
+from gossipsim.utils.attributes import get_attributes
 
 MAX_DEPTH = 3
 """References from an owner to the tensors' container: enough for `callback.averages[0].shadow_params`."""
@@ -120,4 +121,4 @@ def _list_members(value: Any, *, is_owner: bool) -> dict[str, Any]:
             variables = inspect.getclosurevars(value)
             return {**variables.globals, **variables.nonlocals}
     is_skipped = isinstance(value, _SKIPPED_TYPES) or (_belongs_to_framework(value) and not is_owner)
-    return {} if is_skipped else dict(getattr(value, "__dict__", {}))
+    return {} if is_skipped else dict(get_attributes(value))

@@ -21,6 +21,7 @@ from gossipsim.integrations.own_loop.model_hooks import list_held_models, warn_o
 from gossipsim.spec.caller import warn_caller
 from gossipsim.spec.config import ConfigError
 from gossipsim.spec.given import is_instance
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import get_spelling, use_spelling
 from gossipsim.utils.text import format_install_hint
@@ -130,7 +131,7 @@ class FrameworkNode:
 
     def track_attributes(self, owners: Sequence[object]) -> None:
         """Adds the modules and the moving averages that objects such as callbacks have to the node's state."""
-        self.track(value for owner in owners for value in getattr(owner, "__dict__", {}).values())
+        self.track(value for owner in owners for value in get_attributes(owner).values())
         self.search(name_by_class(owners))
 
     def search(self, owners: Mapping[str, object]) -> None:

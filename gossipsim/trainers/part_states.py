@@ -25,6 +25,7 @@ from gossipsim.spec.objects.generators import ignore_draws
 from gossipsim.spec.objects.optimizers import list_parameters
 from gossipsim.spec.objects.state import MIN_DATA_ITEMS, digest_tree
 from gossipsim.trainers.algorithm.attributes import PartState
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.trees import Tree
 from gossipsim.utils.user_code import is_user_object
 from gossipsim.world.collectives import blocks
@@ -229,7 +230,7 @@ def _find_lengths(owner: str, values: object) -> dict[str, set[int]]:
         if isinstance(value, torch.optim.Optimizer):
             value = tuple(list_parameters(value))
         elif isinstance(value, SimpleNamespace) or is_user_object(type(value)):
-            value = getattr(value, "__dict__", None)
+            value = get_attributes(value)
 
         members: list[tuple[str, object]] = []
         if isinstance(value, torch.Tensor | np.ndarray) and value.ndim > 0:

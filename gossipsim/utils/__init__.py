@@ -15,6 +15,7 @@ State
     stacked_state   optimizer state of stacked parameters
     sharing         copies of a model that share its weights
     containers      groups and dotted paths
+    attributes      the attributes of any object
     sparse_pattern  the positions of a matrix's stored entries
 
 Messages

@@ -31,6 +31,7 @@ from torch import Tensor
 
 from gossipsim.integrations.own_loop.mailbox import Letter, Mailbox, receive_letter, send_letter
 from gossipsim.integrations.own_loop.team import AsynchronousTeam, Progress
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.streams import save_generators
 from gossipsim.utils.user_code import is_user_file
 from gossipsim.world.group_transport import GroupTransport
@@ -82,7 +83,7 @@ class ProcessState:
 
     def _is_own(self, name: str, module: ModuleType) -> bool:
         """Whether a module is Python code of the user in the folder of this rank."""
-        attributes: dict[str, Any] = getattr(module, "__dict__", {})
+        attributes = get_attributes(module)
         source: str | None = attributes.get("__file__")
         package = name.partition(".")[0]
         if source is None and package not in self._shared:  # a package without __init__.py

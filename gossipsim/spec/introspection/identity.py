@@ -291,7 +291,7 @@ def _hash_content(value: Any, hash_bytes: Callable[[Any], bytes]) -> Iterable[by
             str((value.dtype, value.shape)).encode(),
             hash_bytes(numpy.ascontiguousarray(value).reshape(-1).view("u1")),
         ]
-    if isinstance(fingerprint := getattr(value, "_fingerprint", None), str) and hasattr(value, "column_names"):
+    if hasattr(type(value), "column_names") and isinstance(fingerprint := getattr(value, "_fingerprint", None), str):
         return [fingerprint.encode(), repr(getattr(value, "_format_columns", None)).encode()]
     return None
 

@@ -25,6 +25,7 @@ from gossipsim.spec.introspection.references import (
     read_globals,
     read_user_globals,
 )
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.tensor_changes import is_sparse, read_state, read_values
 from gossipsim.utils.torch_private import get_forward_hooks, list_non_persistent_buffers
@@ -168,7 +169,7 @@ def _list_members(value: Any) -> list[tuple[str, Any]]:
         entries = value.items() if isinstance(value, dict) else enumerate(value)
         return [(str(key), entry) for key, entry in entries]
     if isinstance(value, SimpleNamespace) or is_user_object(cls):
-        return list(getattr(value, "__dict__", {}).items())
+        return list(get_attributes(value).items())
     return []
 
 
@@ -222,7 +223,7 @@ class SharedNumbers:
         """As a text, NaN equals itself. The state of a generator counts as a number."""
         variables = {}
         for loss in self._losses:
-            for name, value in getattr(loss, "__dict__", {}).items():
+            for name, value in get_attributes(loss).items():
                 variables[Variable(f".{name}")] = value
         for function in filter(is_user_function, find_reachable(self._code).values()):
             for name, value in (read_closure(function) | read_globals(function)).items():

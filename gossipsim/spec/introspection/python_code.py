@@ -19,7 +19,7 @@ import builtins
 import sys
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from types import (
@@ -39,6 +39,7 @@ from torch import Tensor, nn
 from gossipsim.spec.introspection.bytecode import Action, Operation, list_dotted_reads, list_operations, passes_keyword
 from gossipsim.spec.introspection.references import CONTAINERS, list_call_parts, list_defaults, read_closure
 from gossipsim.spec.introspection.traceable import TRACEABLE_BUILTINS, check_forward
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.torch_private import get_buffer_slots, get_forward_hooks
 from gossipsim.utils.trials import is_trial
 from gossipsim.utils.user_code import is_user_file
@@ -317,9 +318,7 @@ class _CodeReader:
             for name in _list_slots(owner, names):
                 self._report.lookups.append(partial(getattr, owner, name, None))
                 yield getattr(owner, name, None)
-            attributes = getattr(owner, "__dict__", None)
-            if not isinstance(attributes, Mapping):  # a proxy can answer any name
-                continue
+            attributes = get_attributes(owner)
             for name in sorted(attributes.keys() & names):
                 if isinstance(owner, type | ModuleType):
                     self._watch_variable(name, partial(attributes.get, name))
@@ -462,7 +461,7 @@ def _find_impure_member(value: object) -> str | None:
 
 def _list_callbacks(instance: object) -> Iterator[object]:
     """What an object of a pure package may call, such as a cached function or the parts of a schedule."""
-    for name, attribute in getattr(instance, "__dict__", {}).items():
+    for name, attribute in get_attributes(instance).items():
         for entry in attribute if isinstance(attribute, list) else [attribute]:
             if isinstance(entry, torch.optim.lr_scheduler.LRScheduler):
                 yield from (entry.step, entry.get_lr)

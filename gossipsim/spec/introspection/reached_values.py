@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from gossipsim.spec.introspection.python_code import PURE_PACKAGES, CodeReport, get_package
 from gossipsim.spec.introspection.references import CONTAINERS
+from gossipsim.utils.attributes import get_attributes
 
 
 class ReachedValues:
@@ -53,7 +54,7 @@ def _iter_containers(value: object) -> Iterator[Collection[object]]:
     elif isinstance(value, CONTAINERS):
         yield value
     elif _may_have_changing_attributes(value):
-        attributes = getattr(value, "__dict__", {})
+        attributes = get_attributes(value)
         yield attributes.values()
         for attribute in attributes.values():  # such as the buffers of a module, whose own code is not read
             if isinstance(attribute, dict):

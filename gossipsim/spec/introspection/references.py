@@ -14,6 +14,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any
 
 from gossipsim.spec.introspection.bytecode import iter_instructions
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.user_code import is_user_file
 
 MAX_ENTRIES = 10_000
@@ -83,7 +84,7 @@ def list_referents(value: Any) -> list[Any]:
     """The objects that a value refers to directly."""
     # The attributes of a method are those of its function.
     has_attributes = not isinstance(value, (Opaque, types.MethodType, *ATOMIC_TYPES))
-    attributes = getattr(value, "__dict__", None) if has_attributes else None
+    attributes = get_attributes(value) if has_attributes else None
     direct = list(attributes.values()) if isinstance(attributes, dict) else []
     if isinstance(value, dict | list | tuple | set | frozenset) and len(value) <= MAX_ENTRIES:
         direct += [*value, *value.values()] if isinstance(value, dict) else value
@@ -200,7 +201,7 @@ class Snapshot:
 
     def __init__(self, objects: Iterable[Any]) -> None:
         self.objects = list(objects)
-        holders = [*self.objects, *(getattr(value, "__dict__", None) for value in self.objects)]
+        holders = [*self.objects, *map(get_attributes, self.objects)]
         self._saved: list[tuple[Any, list[Any]]] = [
             (holder, _list_entries(holder))
             for holder in holders

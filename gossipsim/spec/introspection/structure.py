@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from gossipsim.spec.introspection.python_code import CONSTANT_TYPES, IGNORED_ATTRIBUTES
 from gossipsim.spec.introspection.references import list_call_parts, list_defaults, read_closure
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.torch_private import get_backward_hooks, get_forward_hooks, get_gradient_hooks, get_parameter_slots
 
 _NON_SETTING_ATTRIBUTES = IGNORED_ATTRIBUTES | (vars(nn.Module()).keys() - {"training"})
@@ -60,7 +61,7 @@ def describe_value(value: object, depth: int = MAX_DEPTH) -> Hashable:
     elif isinstance(value, list | tuple | set | frozenset):
         parts = list(value)
     else:
-        parts = list((value if isinstance(value, dict) else getattr(value, "__dict__", {})).values())
+        parts = list((value if isinstance(value, dict) else get_attributes(value)).values())
     return label, tuple(describe_value(part, depth - 1) for part in parts)
 
 

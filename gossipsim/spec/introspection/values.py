@@ -31,6 +31,7 @@ from gossipsim.spec.introspection.references import (
     read_closure,
     read_globals,
 )
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.import_path import is_project_file, list_own_folders
 from gossipsim.utils.user_code import is_user_object
 
@@ -276,7 +277,7 @@ def _list_importable(code: CodeType) -> list[str]:
     folders = [Path(folder) for folder in list_own_folders()]
     names = []
     for name, module in list(sys.modules.items()):
-        file = getattr(module, "__dict__", {}).get("__file__")
+        file = get_attributes(module).get("__file__")
         if not name.endswith("main__") and file and is_project_file(Path(str(file)), folders):
             names.append(name)
     return sorted({*names}.intersection(code.co_consts) or names)
@@ -316,7 +317,7 @@ def _list_parts(value: Any) -> list[Any] | None:
         is_global = getattr(sys.modules.get(value.__module__), value.__name__, None) is value
         return [value.__func__] if is_global and not _is_setting(value.__func__) else None
     if callable(value) and not _is_setting(value) and not is_user_object(type(value)):
-        attributes = getattr(value, "__dict__", {})
+        attributes = get_attributes(value)
         if "__wrapped__" in attributes and not isinstance(value, type):
             return [attributes["__wrapped__"], list(attributes.get("registry", {}).values())]  # of singledispatch
     return None
@@ -335,7 +336,7 @@ def _list_entries(value: Any) -> dict[str, Any] | None:
         return {f"[{key!r}]": entry for key, entry in value.items()}
     is_plain = is_user_object(cls) and cls.__bases__ == (object,) and not hasattr(cls, "__slots__")
     if is_plain or cls in (argparse.Namespace, SimpleNamespace):
-        return {f".{name}": entry for name, entry in getattr(value, "__dict__", {}).items()} or None
+        return {f".{name}": entry for name, entry in get_attributes(value).items()} or None
     return None
 
 

@@ -42,6 +42,7 @@ from gossipsim.spec.objects.handles import is_handle, works_across_forks
 from gossipsim.spec.objects.model_constants import is_constant, name_parts
 from gossipsim.spec.objects.replicas import list_model_parts
 from gossipsim.spec.objects.state import GENERATORS
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.user_code import is_user_file, is_user_object
 
 _LINKS = (tuple, types.FunctionType, types.MethodType, partial)
@@ -263,7 +264,7 @@ def _list_parts(model: nn.Module) -> list[Any]:
 def is_adapter(value: object) -> bool:
     """Whether a value is one of gossipsim's wrappers around a function or an oracle of the user."""
     is_built_in = type(value).__module__.startswith("gossipsim.")
-    return is_built_in and not {"__wrapped__", "oracle", "operator"}.isdisjoint(getattr(value, "__dict__", ()))
+    return is_built_in and not {"__wrapped__", "oracle", "operator"}.isdisjoint(get_attributes(value))
 
 
 def _is_searched(value: Any) -> bool:

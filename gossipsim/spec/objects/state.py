@@ -36,6 +36,7 @@ from gossipsim.spec.introspection.identity import identify_object
 from gossipsim.spec.introspection.references import find_objects, read_closure
 from gossipsim.spec.objects.handles import is_handle, is_log
 from gossipsim.spec.objects.optimizers import list_parameters
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.trees import Tree, Unsaveable, flatten_tree, is_tree, view_bytes
 from gossipsim.utils.user_code import is_user_object
 
@@ -114,7 +115,7 @@ class ObjectState:
         if self._uses_state_dict and not self._is_start:
             with suppress(Unsaveable):
                 return {_STATE_DICT: _to_tree(self._owner.state_dict())}, []
-        attributes = getattr(self._owner, "__dict__", {})
+        attributes = get_attributes(self._owner)
         selected = {name: value for name, value in attributes.items() if self._selects(name, value)}
         states = {}
         for name, state in self._read_attributes(selected, ()).items():

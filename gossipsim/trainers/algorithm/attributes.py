@@ -13,6 +13,7 @@ import torch
 
 from gossipsim.spec.objects.state import ObjectState
 from gossipsim.trainers.algorithm.global_draws import is_built_in
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.trees import Tree
 
 
@@ -45,7 +46,7 @@ class PartState:
 
     def read_attributes(self, names: Iterable[str] | None = None) -> dict[str, object]:
         """The part's attributes with these names; by default all."""
-        attributes = getattr(self._part, "__dict__", {})
+        attributes = get_attributes(self._part)
         return {name: attributes[name] for name in (attributes if names is None else names)}
 
     def list_unsaved(self) -> set[str]:

@@ -239,6 +239,34 @@ def test_a_run_continues_in_the_loop_after_a_change(name, replays, monkeypatch):
     assert_equal_runs(run, train_with_change(engine="loop"))
 
 
+class AnyName:
+    """It answers every name, even `__dict__`, as some classes for configurations do."""
+
+    __slots__ = ("entries",)
+
+    def __init__(self):
+        self.entries = {"factor": 1.0}
+
+    def __getattr__(self, name):
+        return object.__getattribute__(self, "entries").get(name)
+
+
+class KeyForName(AnyName):
+    __slots__ = ()
+
+    def __getattr__(self, name):
+        return object.__getattribute__(self, "entries")[name]
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("cls", [AnyName, KeyForName])
+def test_a_loss_may_read_an_object_that_answers_any_name(cls, replays):
+    settings = cls()
+    run = train(Network(Wide, loss=lambda output, target: settings.factor * functional.cross_entropy(output, target)))
+    assert replays
+    assert run.history == train(Network(Wide, loss=functional.cross_entropy), engine="loop").history
+
+
 @pytest.mark.slow
 def test_an_error_in_a_later_batch_comes_from_the_users_line(replays):
     class Lookup(Wide):
