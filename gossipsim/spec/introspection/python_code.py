@@ -16,15 +16,17 @@ Code without the first two is *pure*. Checks call only pure losses, steps, metri
 from __future__ import annotations
 
 import builtins
+import gc
 import sys
 import weakref
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections import ChainMap, UserDict, UserList, deque
+from collections.abc import Callable, Iterable, Iterator, MappingView
 from dataclasses import dataclass, field
 from functools import partial
 from types import (
     BuiltinFunctionType,
     FunctionType,
+    MappingProxyType,
     MemberDescriptorType,
     MethodDescriptorType,
     ModuleType,
@@ -46,6 +48,9 @@ from gossipsim.utils.user_code import is_user_file
 
 CONSTANT_TYPES = (type(None), int, float, complex, str, bytes, torch.dtype, torch.device, np.generic)
 """Values that cannot change, and lead to no code."""
+
+CONTAINER_WRAPPERS = (UserDict, UserList, ChainMap, MappingProxyType, MappingView)
+"""They keep their entries in other containers, and no code that is read names these."""
 
 PURE_PACKAGES = frozenset(
     {"torch", "numpy", "scipy", "math", "operator", "_operator", "functools", "_functools", "itertools", "typing"}
@@ -273,7 +278,7 @@ class _CodeReader:
         if isinstance(value, FunctionType):
             return self._visit_function(value)
         if isinstance(value, (*CONTAINERS, tuple)):
-            return value.values() if isinstance(value, dict) else value
+            return self._visit_container(value)
         if (parts := list_call_parts(value)) is not None:
             return parts
         if isinstance(value, weakref.ref):  # recurrent layers refer to their weights in this way
@@ -286,8 +291,15 @@ class _CodeReader:
             return self._visit_object(value)
         return ()
 
+    def _visit_container(self, container: Iterable[object]) -> Iterator[object]:
+        yield from container.values() if isinstance(container, dict) else container
+        if get_package(container) not in ("builtins", "collections", "torch"):  # a subclass has attributes and methods
+            yield from self._visit_object(container)
+
     def _visit_object(self, value: object) -> Iterator[object]:
         package = get_package(value)
+        if isinstance(value, CONTAINER_WRAPPERS):
+            yield from gc.get_referents(value)
         if "random" in _get_module_name(value).split(".") and package != "torch":
             self._record_unknown("uses numpy.random or random")
         elif isinstance(value, BuiltinFunctionType):
@@ -323,6 +335,9 @@ class _CodeReader:
                 if isinstance(owner, type | ModuleType):
                     self._watch_variable(name, partial(attributes.get, name))
                 yield attributes[name]
+            if isinstance(owner, type):  # it may get its own value for a name that it inherits
+                inherited = {name for base in owner.__mro__[1:] for name in vars(base).keys() & names}
+                self._report.lookups += [partial(attributes.get, name) for name in inherited - attributes.keys()]
         self._read_names |= new_names
         self._read_owners = len(self._owners)
 

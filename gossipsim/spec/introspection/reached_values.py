@@ -9,7 +9,7 @@ from types import FunctionType, ModuleType
 
 import numpy as np
 from numpy.typing import NDArray
-from torch import Tensor, nn
+from torch import nn
 
 from gossipsim.spec.introspection.python_code import PURE_PACKAGES, CodeReport, get_package
 from gossipsim.spec.introspection.references import CONTAINERS
@@ -17,7 +17,9 @@ from gossipsim.utils.attributes import get_attributes
 
 
 class ReachedValues:
-    """A shallow copy of the variables, containers, attributes and arrays that some code reaches; not of its tensors.
+    """A shallow copy of the variables, containers, attributes and arrays that some code reaches.
+
+    The entries of tensors are not copied.
 
     Args:
         ignored: Objects whose attributes the caller watches.
@@ -51,9 +53,9 @@ def _iter_containers(value: object) -> Iterator[Collection[object]]:
     """Live views of the entries and the attributes of an object."""
     if isinstance(value, dict):
         yield from (value.keys(), value.values())
-    elif isinstance(value, CONTAINERS):
+    elif isinstance(value, (*CONTAINERS, bytearray)):
         yield value
-    elif _may_have_changing_attributes(value):
+    if _may_have_changing_attributes(value):
         attributes = get_attributes(value)
         yield attributes.values()
         for attribute in attributes.values():  # such as the buffers of a module, whose own code is not read
@@ -62,7 +64,7 @@ def _iter_containers(value: object) -> Iterator[Collection[object]]:
 
 
 def _may_have_changing_attributes(value: object) -> bool:
-    if isinstance(value, type | ModuleType | Tensor):  # the lookups cover the first two
+    if isinstance(value, type | ModuleType):  # the lookups cover them
         return False
     if isinstance(value, FunctionType):
         return get_package(value) not in PURE_PACKAGES

@@ -2,8 +2,10 @@
 
 import json
 import sys
+from collections import ChainMap, UserList
 from dataclasses import dataclass
 from functools import partial
+from types import MappingProxyType
 
 import pytest
 import torch
@@ -236,6 +238,55 @@ def test_a_run_continues_in_the_loop_after_a_change(name, replays, monkeypatch):
     run = train_with_change()
     assert len(replays) == 5, describe_engine(run)
     assert "not traced" in describe_engine(run)
+    assert_equal_runs(run, train_with_change(engine="loop"))
+
+
+class Options(dict):
+    """It has settings beside its entries, in an attribute and in its class."""
+
+    shared = 1.0
+
+    def __init__(self):
+        self.own = 1.0
+
+    def __getitem__(self, _):
+        return self.own * self.shared
+
+
+def wrap_entries(wrap):
+    entries = {0: 1.0}
+    return wrap(entries), lambda _: entries.update({0: 2.0})
+
+
+HOLDERS = {
+    "attribute of a dict": lambda: (Options(), lambda options: setattr(options, "own", 2.0)),
+    "class of a dict": lambda: (type("Own", (Options,), {})(), lambda options: setattr(type(options), "shared", 2.0)),
+    "UserList": lambda: (UserList([1.0]), lambda entries: entries.insert(0, 2.0)),
+    "bytearray": lambda: (bytearray([1]), lambda entries: entries.insert(0, 2)),
+    "ChainMap": lambda: wrap_entries(ChainMap),
+    "read-only view": lambda: wrap_entries(MappingProxyType),
+}
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("name", HOLDERS)
+def test_a_loss_sees_a_change_in_any_kind_of_container(name, replays):
+    def train_with_change(**options):
+        holder, change = HOLDERS[name]()
+
+        def loss(output, target):
+            return holder[0] * functional.cross_entropy(output, target)
+
+        class Changing(gs.strategies.LocalThenGossip):
+            def round(self, nodes, mix):
+                super().round(nodes, mix)
+                if nodes.step == 4:
+                    change(holder)
+
+        return train(Network(Wide, loss=loss), strategy=Changing(), **options)
+
+    run = train_with_change()
+    assert len(replays) == 5, describe_engine(run)
     assert_equal_runs(run, train_with_change(engine="loop"))
 
 
