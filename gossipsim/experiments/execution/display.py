@@ -106,7 +106,7 @@ class _ActiveRun:
             step=None if self.total is None else self.pace.step,
             total=self.total,
             loss=self.loss,
-            metric=self.main_metric,
+            metric="" if self.metrics.get("step") == 0 else self.main_metric,
             speed=None if speed is None else speed * self.entry.run.network["nodes"],
             remaining=self.remaining(now),
         )

@@ -128,6 +128,18 @@ def test_display_prints_lines_without_a_terminal(entries: list[RunEntry], now: l
     assert lines[-1].endswith("seed 1 120.0 s")
 
 
+@pytest.mark.parametrize("evaluated", [0, 10])
+def test_a_running_line_omits_the_untrained_model(entries: list[RunEntry], now: list[float], evaluated: int) -> None:
+    screen, file = console(200, terminal=False)
+    with Display(screen, entries, entries[1:]) as display:
+        display.started(entries[1])
+        display.progressed(entries[1], message(evaluated, metrics={"step": evaluated, "train_loss": 0.25}))
+        now[0] += 2 * HEARTBEAT
+        display.progressed(entries[1], message(50))
+    assert "step 50/100" in file.getvalue()
+    assert ("train_loss 0.25" in file.getvalue()) == (evaluated > 0)
+
+
 @pytest.mark.parametrize("prompt", ["debugger", "input"])
 def test_bars_on_a_terminal_go_away_before_a_prompt(
     entries: list[RunEntry], prompt: str, monkeypatch: pytest.MonkeyPatch

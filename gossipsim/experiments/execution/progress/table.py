@@ -43,7 +43,10 @@ MIN_NUMBER_WIDTH = 8
 
 @dataclass(frozen=True)
 class Line:
-    """A running run. `speed` is in node-steps per second, `remaining` and `silent` in seconds."""
+    """A running run. `speed` is in node-steps per second, `remaining` and `silent` in seconds.
+
+    `metric` is empty while only the untrained model has been evaluated, since its value would seem to be of `step`.
+    """
 
     labels: Mapping[str, str]
     seed: int
