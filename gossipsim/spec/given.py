@@ -305,12 +305,11 @@ def _make_factory(value: Any, *, copies: bool) -> Callable[[], Any]:
     def given(_: type | None = None) -> Any:
         if not copies or id(value) in linked_objects:
             return value
-        if is_instance(value, "torch.nn", "Module"):
-            from gossipsim.spec.objects.replicas import replicate_model  # imports torch
-
-            return replicate_model(value)
-        constants = {key: part for key, (_, part) in model_constants.items()}
-        return copy.deepcopy(value, linked_objects | constants)
+        try:
+            return _copy_object(value)
+        except TypeError as error:
+            problem = f"gossipsim trains with copies of this {cls.__name__}, but Python cannot copy it ({error})"
+            raise TypeError(f"{problem}; pass its class, or a functools.partial of that") from error
 
     try:
         body = {"__new__": given, "__signature__": inspect.Signature(), "__module__": cls.__module__}
@@ -318,6 +317,15 @@ def _make_factory(value: Any, *, copies: bool) -> Callable[[], Any]:
     except Exception:  # a function, or another class that rejects subclasses
         given.__signature__ = inspect.Signature()  # type: ignore[attr-defined]
         return given
+
+
+def _copy_object(value: Any) -> Any:
+    if is_instance(value, "torch.nn", "Module"):
+        from gossipsim.spec.objects.replicas import replicate_model  # imports torch
+
+        return replicate_model(value)
+    constants = {key: part for key, (_, part) in model_constants.items()}
+    return copy.deepcopy(value, linked_objects | constants)
 
 
 def _is_shared(value: object) -> bool:

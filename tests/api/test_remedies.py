@@ -1,5 +1,6 @@
 """Common slips get a message that leads to the remedy."""
 
+import itertools
 import json
 import re
 import warnings
@@ -33,6 +34,18 @@ def build_model():
 
 def train(model=build_model, data=DATA, **options):
     return gs.train(model, data, nodes=2, steps=1, batch_size=None, engine="loop", **options)
+
+
+@pytest.mark.filterwarnings("ignore:.*cannot be identified")
+def test_an_object_that_python_cannot_copy_works_as_a_class():
+    class Counting(gs.strategies.LocalThenGossip):
+        def __init__(self):
+            super().__init__()
+            self.rounds = itertools.count()
+
+    with pytest.raises(gs.ConfigError, match=r"copies of this Counting.*itertools\.count.*pass its class"):
+        train(strategy=Counting())
+    assert train(strategy=Counting).runs[0].status == "complete"
 
 
 def read_refusal(model="MLP", optimizers=("SGD",), params=(), **keys):

@@ -194,7 +194,7 @@ class FadingCompressor:
     fixed_payload = True
 
     def __init__(self):
-        self.kept = itertools.count(100)
+        self.kept = iter(range(100, 100_000))
 
     def encode(self, row, shapes, stream):
         return (row * (1 - 1 / next(self.kept)),)
