@@ -20,6 +20,12 @@ INPUTS = 3 * torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 LABELS = (INPUTS[:, 0] > 0).long()
 
 
+@pytest.fixture(autouse=True)
+def _seed():
+    """With some initial weights, ReLU hides the masked units in all samples."""
+    torch.manual_seed(0)
+
+
 class Plain(nn.Module):
     def __init__(self):
         super().__init__()
