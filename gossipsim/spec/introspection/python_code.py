@@ -184,10 +184,10 @@ def may_call(*functions: object) -> bool:
     >>> may_call(torch.nn.functional.mse_loss), may_call(torch.save), may_call(print)
     (True, False, False)
     """
-    code = _CodeReader(()).read(functions)
+    code = _CodeReader(()).read(functions, stops_at_effect=True)
     modules = [value for value in code.objects.values() if isinstance(value, nn.Module)]
     if hooks := [hook for module in modules for hook in get_forward_hooks(module)]:
-        code = _CodeReader(()).read([*functions, *hooks])
+        code = _CodeReader(()).read([*functions, *hooks], stops_at_effect=True)
     if code.state or code.unknown or code.autograd_function:  # the code of an autograd function is not read
         return False
     return not any(_changes_in_call(value, code.custom_names) for value in code.objects.values())
@@ -200,7 +200,7 @@ def may_construct(classes: Iterable[type]) -> bool:
     constructors = [f for f in constructors if is_user_file(f.__code__.co_filename)]
     operations = [operation for f in constructors for operation in list_operations(f.__code__)]
     own = [name for action, name, on_local, _ in operations if action is Action.SET_ATTRIBUTE and on_local]
-    code = _CodeReader(own).read(constructors)
+    code = _CodeReader(own).read(constructors, stops_at_effect=True)
     return not (code.state or code.unknown)
 
 
@@ -259,10 +259,13 @@ class _CodeReader:
         self._mutations: list[_Mutation] = []
         self._function_count = 0
 
-    def read(self, roots: Iterable[object]) -> CodeReport:
+    def read(self, roots: Iterable[object], *, stops_at_effect: bool = False) -> CodeReport:
+        """With `stops_at_effect`, the report is complete only for pure code. A whole library takes a second to read."""
         objects = self._report.objects
         pending = deque(roots)
         while pending:
+            if stops_at_effect and (self._report.state or self._report.unknown):
+                return self._report
             value = pending.popleft()
             if not isinstance(value, CONSTANT_TYPES) and id(value) not in objects:
                 objects[id(value)] = value
