@@ -129,6 +129,7 @@ class NodeConfig:
         may_try_loss: Whether a check may call the loss of the task; see :mod:`gossipsim.tasks.purity`.
         may_trace: Whether the functions of several nodes are pure, and read only values that never change.
         watches_traces: Whether other code of the user runs between their calls; see `gossipsim.engines.tracing.watch`.
+        has_other_effects: Whether code of the user besides the model and the loss may change what these read.
         shared_traces: The traces of these functions that earlier runs of the call have recorded.
         user_optimizer: Whether the optimizer may run the user's code, such as an oracle.
         watches_optimizer: Whether the first step of the user's optimizer is watched, and gets a closure if it fails.
@@ -165,6 +166,7 @@ class NodeConfig:
     may_try_loss: bool = True
     may_trace: bool = False
     watches_traces: bool = False
+    has_other_effects: bool = True
     shared_traces: dict[Any, Any] = field(default_factory=dict, compare=False)
     user_optimizer: bool = True
     watches_optimizer: bool = False

@@ -133,7 +133,7 @@ class PrivateLoopEngine(LoopEngine):
     def __init__(self, context: EngineContext, privacy: Privacy, *, may_trace: bool) -> None:
         super().__init__(context)
         self._traces = None
-        if may_trace and self._nodes:
+        if may_trace and self._nodes and not context.config.has_other_effects:  # batch sizes vary, so few would gain
             self._traces = ModelTraces(context, self._nodes, self._record_ghost_pass, may_update_buffers=False)
         self._privacy, self._needs_rows, self._last_samples = privacy, True, 0
         self._spent = torch.zeros(len(context.ids), 2, dtype=torch.float64)
@@ -250,7 +250,7 @@ class PrivateLoopEngine(LoopEngine):
         batch = inputs, targets, (places < len(samples)).to(self._context.X)
         compare = None
         if self._traces is not None:
-            self._traces.expect_changes()
+            self._traces.expect_changes(passes=1)
             if (results := self._traces.replay(k, batch)) is not None:
                 return ClippedSum(*cast(list[Tensor], results))
             compare = self._traces.begin_comparison(k, batch)

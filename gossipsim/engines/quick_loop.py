@@ -74,17 +74,17 @@ class QuickLoopEngine(LoopEngine):
         super().load_state_dict(trees)
 
     def compute_gradients(self, rows: Sequence[int], points: Tensor | None, G: Tensor, keep_losses: bool) -> None:
-        self._begin_passes()
+        self._begin_passes(rows)
         self._draw_together(rows)
         super().compute_gradients(rows, points, G, keep_losses)
 
     def answer(self, rows: Sequence[int], query: Query, out: Tensor) -> None:
-        self._begin_passes()
+        self._begin_passes(rows)
         super().answer(rows, query, out)
 
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
         if (joint := self._get_joint(rows)) is None:
-            self._begin_passes()
+            self._begin_passes(rows)
             self._return_states()
             super().descend(rows, keep_losses)
             return
@@ -126,9 +126,9 @@ class QuickLoopEngine(LoopEngine):
         self._return_states()
         self._joint = None
 
-    def _begin_passes(self) -> None:
+    def _begin_passes(self, rows: Sequence[int]) -> None:
         if self._traces is not None:
-            self._traces.expect_changes()
+            self._traces.expect_changes(len(rows))
 
     def _draw_together(self, rows: Sequence[int]) -> None:
         """Reads the batches of all nodes at once. Only a traced pass is known to leave such a view unchanged."""

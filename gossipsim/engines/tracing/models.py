@@ -3,6 +3,10 @@
 A trace is used after it has repeated the results, the buffers and the generator's state of plain passes in two steps,
 bit for bit. It serves one node after the other: their rows, buffers and batches are copied into its memory.
 
+Other code of the user, such as a callback, may change what a pass reads. The values that the code of the model and the
+loss names are watched, but Python has more ways to read a value than its text shows. So whenever such code may have
+run, a trace must match the plain pass of one more node before it serves the others.
+
 The bits are equal either way, so each process decides by itself, and can return to plain passes at any time.
 """
 
@@ -39,6 +43,9 @@ MAX_TRACES = 32
 MAX_WATCHED_VALUES = 20_000
 """If the code reaches more Python values, comparing them in every step costs more than a trace saves."""
 
+MIN_PASSES_PER_COMPARISON = 4
+"""If fewer nodes compute a gradient at once, comparing the first one's costs more than a trace saves on the others."""
+
 Results = Sequence[Tensor | None]
 Pass = Callable[..., Results]
 """(model, *batch) -> results. It draws from the global generator, and may update the model's buffers."""
@@ -62,12 +69,15 @@ class ModelTraces:
         self._watches = [ModelWatch(node.model) for node in nodes]
         self._states = [_list_state_tensors(node.model) for node in nodes]
         self._has_checked_values = False
+        self._is_paused = False
 
         model = nodes[0].model
         code = read_code([model, context.loss_fn, context.regularizer])
         self._values = ReachedValues(code, ignored=model.modules())
         self.obstacle = code.python_effect and f"the model or its loss {code.python_effect}"
-        if self._values.size > MAX_WATCHED_VALUES:
+        if context.config.has_other_effects and len(nodes) < MIN_PASSES_PER_COMPARISON:
+            self.stop("other code of yours may change what it reads, and the process has few nodes")
+        elif self._values.size > MAX_WATCHED_VALUES:
             self.stop("the model or its loss refers to large lists or arrays")
         elif not all(type(tensor) in (Tensor, nn.Parameter) and not tensor.is_sparse for tensor in self._states[0]):
             self.stop("the model has a sparse tensor, or a subclass of Tensor")
@@ -90,9 +100,13 @@ class ModelTraces:
         self.obstacle = self.obstacle or obstacle
         self._by_shape.clear()
 
-    def expect_changes(self) -> None:
-        """Call it whenever other code may have run. The next pass then checks the values that the traces depend on."""
+    def expect_changes(self, passes: int) -> None:
+        """Call it whenever other code may have run, with the number of nodes whose passes follow."""
         self._has_checked_values = False
+        if self._context.config.has_other_effects:
+            self._is_paused = passes < MIN_PASSES_PER_COMPARISON
+            for trace in self._by_shape.values():
+                trace.is_current = False
 
     def replay(self, k: int, batch: Sequence[Tensor]) -> Results | None:
         """The results of the k-th node's pass, with its effects. The next call overwrites them.
@@ -100,7 +114,7 @@ class ModelTraces:
         Returns None, without any effect, if the pass must be plain. See :meth:`begin_comparison`.
         """
         trace = self._by_shape.get(_describe_batch(batch))
-        if trace is None or not trace.is_trusted or not self._is_unchanged(k):
+        if trace is None or not (trace.is_trusted and trace.is_current) or not self._is_unchanged(k):
             return None
         context = self._context
         results = trace.run(self._nodes[k].row, self._states[k], batch, context.streams.of("model", k))
@@ -111,13 +125,13 @@ class ModelTraces:
         return results
 
     def begin_comparison(self, k: int, batch: Sequence[Tensor]) -> Callable[[Results], None] | None:
-        """Call it before a plain pass of the k-th node. It runs a trace that is not trusted yet, without effects.
+        """Call it before a plain pass of the k-th node. It runs a trace that needs a comparison, without effects.
 
         Returns the function that takes the results of the plain pass; None if there is nothing to compare.
         """
         step = self._context.finiteness.step
-        trace = self._provide_trace(k, batch)
-        if trace is None or trace.is_trusted or step in trace.matched_steps:
+        trace = None if self._is_paused else self._provide_trace(k, batch)
+        if trace is None or (trace.is_current and (trace.is_trusted or step == trace.matched_step)):
             return None
         state = self._states[k]
         stream = self._context.streams.of("model", k)
@@ -205,20 +219,25 @@ class _PassTrace:
     """The trace for batches of one shape. Its inputs are the parameters, the state of the model, and the batch.
 
     Attributes:
-        matched_steps: The steps in which it has matched a plain pass.
+        matched_step: The last step in which it has matched a plain pass.
+        is_trusted: Whether it has matched in two steps.
+        is_current: Whether it has matched since any code with effects has run.
 
     Raises:
-        Untraceable: The pass changes a parameter or its batch.
+        Untraceable: The pass changes a parameter or its batch, or reads a tensor that a trace does not support.
     """
 
     def __init__(
         self, trace: Trace, context: EngineContext, row: Tensor, state: Sequence[Tensor], batch: Sequence[Tensor]
     ) -> None:
-        self.matched_steps: set[int] = set()
+        self.matched_step: int | None = None
         self.is_trusted = False
+        self.is_current = False
         self.nbytes = trace.nbytes + 2 * sum(tensor.nbytes for tensor in trace.outside)
         if self.nbytes > MAX_PASS_BYTES or any(tensor.layout != torch.strided for tensor in trace.outside):
             raise Untraceable("it reads a large or sparse tensor")
+        if any(tensor.requires_grad for tensor in trace.outside):  # a plain pass adds to its `grad`
+            raise Untraceable("it reads a trainable tensor that is not a parameter of the model")
         self._draws = trace.draws
         self._outside = [(tensor, tensor.detach().clone()) for tensor in trace.outside]
 
@@ -238,11 +257,12 @@ class _PassTrace:
         self._results: Results = bound.outputs
 
     def note_match(self, step: int) -> None:
-        self.matched_steps.add(step)
-        self.is_trusted = len(self.matched_steps) >= 2
+        self.is_trusted |= self.matched_step not in (None, step)
+        self.matched_step = step
+        self.is_current = True
 
     def has_stale_constants(self) -> bool:
-        return not all(have_same_bits(tensor, copy) for tensor, copy in self._outside)
+        return any(tensor.requires_grad or not have_same_bits(tensor, copy) for tensor, copy in self._outside)
 
     def run(
         self, row: Tensor, state: Sequence[Tensor], batch: Sequence[Tensor], stream: torch.Generator

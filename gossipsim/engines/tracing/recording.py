@@ -186,6 +186,15 @@ class _Recorder(DispatchMode):  # type: ignore[no-untyped-call]
         """Whether a tensor, or any in a sequence, is variable."""
         return not self._variable.isdisjoint(find_storages(value))
 
+    def note_reads(self, tensors: Iterable[Tensor]) -> None:
+        for tensor in tensors:
+            if id(tensor) in self._known:
+                continue
+            if self.is_variable(tensor):  # as after `nn.Parameter(x.detach())`, or an assignment to `.data`
+                self.refuse("it shares the memory of a tensor without an operator")
+            elif identify_storage(tensor) not in self._created:
+                self._outside[id(tensor)] = tensor
+
     def undo_changes(self) -> None:
         for tensor, values in reversed(self._overwritten):
             tensor.data.copy_(values)
@@ -223,13 +232,7 @@ class _Recorder(DispatchMode):  # type: ignore[no-untyped-call]
 
     def _note_call(self, call: _Call, arguments: Sequence[Any]) -> None:
         function = call.function
-        for tensor in list_tensors(arguments):
-            if id(tensor) in self._known:
-                continue
-            if self.is_variable(tensor):  # as after `nn.Parameter(x.detach())`, or an assignment to `.data`
-                self.refuse("it shares the memory of a tensor without an operator")
-            elif identify_storage(tensor) not in self._created:
-                self._outside[id(tensor)] = tensor
+        self.note_reads(list_tensors(arguments))
         self._known.update(map(id, list_tensors(call.result)))
         self._read |= find_storages(arguments) - call.storages
         self.calls.append(call)
@@ -312,7 +315,9 @@ class _WatchReading(TorchFunctionMode):
         result = func(*args, **keywords)
         arguments = [*args, *keywords.values()]
         if recorder.literals > literals:  # as in `torch.tensor([x[0], x[1]])`
-            has_read = recorder.is_variable([value for value in arguments if isinstance(value, list | tuple)])
+            entries = list_tensors([value for value in arguments if isinstance(value, list | tuple)])
+            recorder.note_reads(entries)
+            has_read = recorder.is_variable(entries)
         else:
             has_read = self._has_read_integers(name, arguments, recorder.calls[start:])
         if has_read:

@@ -13,7 +13,12 @@ from gossipsim.engines.node import RANDOM_TRANSFORMS_REASON, NodeConfig
 from gossipsim.experiments.builder.cache import BUDGET, cached, select_specs
 from gossipsim.experiments.builder.facts import Facts, RunObjects
 from gossipsim.experiments.builder.inspection import has_user_code, link_run_objects
-from gossipsim.experiments.builder.user_parts import has_fixed_objectives, has_other_user_code, list_user_parts
+from gossipsim.experiments.builder.user_parts import (
+    has_fixed_objectives,
+    has_other_effects,
+    has_other_user_code,
+    list_user_parts,
+)
 from gossipsim.spec.config import RunSpec
 from gossipsim.spec.config.runs import get_class_attribute
 from gossipsim.spec.introspection.python_code import read_code
@@ -62,6 +67,7 @@ def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
         may_try_loss=facts.model.may_try_loss,
         may_trace=may_trace,
         watches_traces=may_trace and has_other_user_code(run),
+        has_other_effects=has_other_effects(run),
         shared_traces=cached("traces", select_specs(run), dict, lambda _: BUDGET, keep=1),  # they may be large
         user_optimizer=has_user_code(run.optimizer),
         watches_optimizer=True,

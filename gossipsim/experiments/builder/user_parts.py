@@ -63,9 +63,11 @@ def is_free_of_effects(runs: Sequence[RunSpec]) -> bool:
 def _are_pure(parts: list[object]) -> bool:
     """Sections are read one by one: a strategy assigns to rows, but does not reach the arrays of the task."""
     parts = list({id(part): part for part in parts}.values())
+    if not may_call(*parts):
+        return False
     code = read_code(parts)
     classes = [value for value in code.objects.values() if isinstance(value, type)]
-    return may_call(*parts) and may_construct(classes) and not any(map(_may_change_alias, _iter_functions(code)))
+    return may_construct(classes) and not any(map(_may_change_alias, _iter_functions(code)))
 
 
 def _may_change_alias(function: FunctionType) -> bool:
@@ -99,9 +101,20 @@ def has_other_user_code(run: RunSpec) -> bool:
     return any(_iter_functions(_read_other_parts(run)))
 
 
+def has_other_effects(run: RunSpec) -> bool:
+    """Whether the user's parts besides the model, the loss and the data may do more than compute their results."""
+    if run.trainer["params"].get("callbacks"):
+        return True
+    return not all(map(_are_pure, filter(None, map(list_user_parts, _list_other_specs(run)))))
+
+
 def _read_other_parts(run: RunSpec) -> CodeReport:
+    return read_code(list_user_parts(_list_other_specs(run)))
+
+
+def _list_other_specs(run: RunSpec) -> list[object]:
     of_task = [run.task["params"].get(name) for name in ("constraint", "regularizer", "metrics")]
-    return read_code(list_user_parts([run.optimizer, run.trainer, run.strategy, run.network, run.metrics, *of_task]))
+    return [run.optimizer, run.trainer, run.strategy, run.network, run.metrics, *of_task]
 
 
 def _share_objects(first: CodeReport, second: CodeReport) -> bool:

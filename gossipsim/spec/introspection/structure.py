@@ -37,7 +37,11 @@ def describe_structure(model: nn.Module) -> Hashable:
                 for name, value in vars(module).items()
                 if name not in _NON_SETTING_ATTRIBUTES
             ),
-            tuple((name, p.shape, p.requires_grad) for name, p in get_parameter_slots(module).items() if p is not None),
+            tuple(
+                (name, p.shape, p.requires_grad, describe_value(vars(p)))  # an attribute may be a mask
+                for name, p in get_parameter_slots(module).items()
+                if p is not None
+            ),
             len(list_forward_hooks(module)) + len(list_backward_hooks(module)),
         )
         for path, module in model.named_modules(remove_duplicate=False)
@@ -93,7 +97,7 @@ class ModelWatch:
     """Detects changes to the structure of one model, in about a microsecond per module."""
 
     def __init__(self, model: nn.Module) -> None:
-        self._attributes = [vars(module) for module in model.modules()]
+        self._attributes = [vars(part) for part in (*model.modules(), *model.parameters())]
         self._saved = [
             {name: dict(value) if isinstance(value, dict) else value for name, value in attributes.items()}
             for attributes in self._attributes

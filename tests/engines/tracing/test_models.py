@@ -41,6 +41,24 @@ def train(network, labels=LABELS, **options):
     return run
 
 
+def train_and_change(network, change, nodes=4, **options):
+    """Calls `change` after step 4."""
+
+    class Changing(gs.strategies.LocalThenGossip):
+        def round(self, nodes, mix):
+            super().round(nodes, mix)
+            if nodes.step == 4:
+                change()
+
+    return train(network, strategy=Changing(), nodes=nodes, **options)
+
+
+REPLAYS_BEFORE_CHANGE = 9
+"""In steps 2 to 4, the first of four nodes takes a plain pass for the comparison."""
+
+OTHER_RESULTS = "other results than plain PyTorch"
+
+
 def describe_engine(run):
     lines = map(json.loads, (run.directory / "timing.jsonl").read_text().splitlines())
     return [line["engine"] for line in lines if "engine" in line][-1]
@@ -178,7 +196,7 @@ def test_a_trace_with_other_bits_is_never_used(replays, monkeypatch):
     monkeypatch.setattr(replay, "_bind_to_result", bind_inexactly)
     run = train(NETWORKS["cat"])
     assert not replays
-    assert "other results than plain PyTorch" in describe_engine(run)
+    assert OTHER_RESULTS in describe_engine(run)
 
 
 @dataclass(slots=True)
@@ -191,12 +209,13 @@ class WeightedLoss:
 
     def __init__(self):
         self.factor, self.settings, self.weights = 1.0, {"factor": 1.0}, torch.ones(3)
-        self.slots = Settings()
+        self.slots, self.entry = Settings(), torch.ones(())
         self.table = torch.ones(2).numpy()
 
     def __call__(self, output, target):
         factor = self.factor * self.settings["factor"] * float(self.table[0]) * FACTOR * self.slots.factor
-        return factor * functional.cross_entropy(output, target, self.weights.square())
+        weights = self.weights.square() * torch.tensor([1.0, 1.0, self.entry])
+        return factor * functional.cross_entropy(output, target, weights)
 
 
 FACTOR = 1.0
@@ -207,6 +226,7 @@ CHANGES = {
     "dict": lambda loss, built: loss.settings.update(factor=2.0),
     "tensor": lambda loss, built: loss.weights.data[2].fill_(3.0),
     "new tensor": lambda loss, built: setattr(loss, "weights", torch.tensor([1.0, 2.0, 3.0])),
+    "tensor in a list": lambda loss, built: loss.entry.mul_(3.0),
     "array": lambda loss, built: loss.table.fill(2.0),
     "global": lambda loss, built: setattr(sys.modules[WeightedLoss.__module__], "FACTOR", 2.0),
     "hook": lambda loss, built: [model[0].weight.register_hook(torch.neg) for model in built],
@@ -227,17 +247,12 @@ def test_a_run_continues_in_the_loop_after_a_change(name, replays, monkeypatch):
             built.append(NETWORKS["batch norm and dropout"].build())
             return built[-1]
 
-        class Changing(gs.strategies.LocalThenGossip):
-            def round(self, nodes, mix):
-                super().round(nodes, mix)
-                if nodes.step == 4:
-                    CHANGES[name](loss, built)
-
-        return train(Network(build, loss=loss), strategy=Changing(), **options)
+        return train_and_change(Network(build, loss=loss), lambda: CHANGES[name](loss, built), **options)
 
     run = train_with_change()
-    assert len(replays) == 5, describe_engine(run)
+    assert len(replays) == REPLAYS_BEFORE_CHANGE, describe_engine(run)
     assert "not traced" in describe_engine(run)
+    assert OTHER_RESULTS not in describe_engine(run)  # a comparison sees only one node
     assert_equal_runs(run, train_with_change(engine="loop"))
 
 
@@ -277,16 +292,101 @@ def test_a_loss_sees_a_change_in_any_kind_of_container(name, replays):
         def loss(output, target):
             return holder[0] * functional.cross_entropy(output, target)
 
-        class Changing(gs.strategies.LocalThenGossip):
-            def round(self, nodes, mix):
-                super().round(nodes, mix)
-                if nodes.step == 4:
-                    change(holder)
-
-        return train(Network(Wide, loss=loss), strategy=Changing(), **options)
+        return train_and_change(Network(Wide, loss=loss), lambda: change(holder), **options)
 
     run = train_with_change()
-    assert len(replays) == 5, describe_engine(run)
+    assert replays
+    assert "has changed" in describe_engine(run)
+    assert_equal_runs(run, train_with_change(engine="loop"))
+
+
+def set_new_class_attribute():
+    cls = type("Settings", (), {})
+    return lambda: getattr(cls, "factor", 1.0), lambda: setattr(cls, "factor", 2.0)
+
+
+def set_learning_rate():
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
+    return lambda: optimizer.param_groups[0]["lr"], lambda: optimizer.param_groups[0].update(lr=2.0)
+
+
+def set_computed_name():
+    cls, name = type("Settings", (), {"factor": 1.0}), "factor"
+    return lambda: getattr(cls, name), lambda: setattr(cls, name, 2.0)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("nodes", [4, 2])
+@pytest.mark.parametrize("prepare", [set_new_class_attribute, set_learning_rate, set_computed_name])
+def test_a_loss_sees_a_change_that_its_text_does_not_show(prepare, nodes, replays):
+    def train_with_change(**options):
+        read, change = prepare()
+        network = Network(Wide, loss=lambda output, target: read() * functional.cross_entropy(output, target))
+        return train_and_change(network, change, nodes=nodes, **options)
+
+    run = train_with_change()
+    assert len(replays) == (REPLAYS_BEFORE_CHANGE if nodes == 4 else 0)
+    assert (OTHER_RESULTS if nodes == 4 else "few nodes") in describe_engine(run)
+    assert_equal_runs(run, train_with_change(engine="loop"))
+
+
+def test_a_strategy_without_effects_needs_no_further_comparisons(replays):
+    class Gossip(gs.strategies.LocalThenGossip):
+        def round(self, nodes, mix):
+            nodes.descend()
+            mix.update(nodes.X)
+
+    train(Network(Wide), strategy=Gossip())
+    assert len(replays) == 11
+
+
+def test_a_trainable_tensor_of_the_loss_gets_its_gradient():
+    def compute_gradient(**options):
+        multiplier = torch.ones((), requires_grad=True)
+
+        def loss(output, target):
+            return functional.cross_entropy(output, target) + multiplier * output.square().mean()
+
+        gradients = []
+        train_and_change(Network(Wide, loss=loss), lambda: gradients.append(multiplier.grad.item()), **options)
+        return gradients
+
+    assert compute_gradient() == compute_gradient(engine="loop")
+
+
+class Masked(Wide):
+    def forward(self, x):
+        return super().forward(x) * getattr(self.head.weight, "mask", 1.0)
+
+
+def test_an_attribute_of_a_parameter_may_differ_between_the_nodes():
+    def build():
+        model = Masked()
+        model.head.weight.mask = torch.rand(3)
+        return model
+
+    options = {"overrides": {"trainer.params.init": "independent"}}
+    assert_equal_runs(train(Network(build), **options), train(Network(build), engine="loop", **options))
+
+
+def test_a_parameter_of_one_node_may_get_an_attribute(replays):
+    def train_with_change(**options):
+        built = []
+
+        def build():
+            built.append(Masked())
+            return built[-1]
+
+        def change():
+            first = min(model.head.weight.data_ptr() for model in built if model.head.weight.storage_offset())
+            for model in built:
+                if model.head.weight.data_ptr() != first:  # which belongs to the node that is compared
+                    model.head.weight.mask = 0.5
+
+        return train_and_change(Network(build), change, **options)
+
+    run = train_with_change()
+    assert len(replays) == REPLAYS_BEFORE_CHANGE
     assert_equal_runs(run, train_with_change(engine="loop"))
 
 
