@@ -377,16 +377,18 @@ def test_a_parameter_of_one_node_may_get_an_attribute(replays):
             built.append(Masked())
             return built[-1]
 
-        def change():
-            first = min(model.head.weight.data_ptr() for model in built if model.head.weight.storage_offset())
-            for model in built:
-                if model.head.weight.data_ptr() != first:  # which belongs to the node that is compared
-                    model.head.weight.mask = 0.5
+        class Masking(gs.strategies.LocalThenGossip):
+            def round(self, nodes, mix):
+                super().round(nodes, mix)
+                row = nodes.X[-1]  # only the first node is compared
+                (last,) = [model for model in built if 0 <= model.head.weight.data_ptr() - row.data_ptr() < row.nbytes]
+                if nodes.step == 4:
+                    last.head.weight.mask = 0.5
 
-        return train_and_change(Network(build), change, **options)
+        return train(Network(build), strategy=Masking(), nodes=4, **options)
 
     run = train_with_change()
-    assert len(replays) == REPLAYS_BEFORE_CHANGE
+    assert len(replays) == REPLAYS_BEFORE_CHANGE + 2  # step 5 reaches the last node after two more
     assert_equal_runs(run, train_with_change(engine="loop"))
 
 
