@@ -40,6 +40,9 @@ SchedulerParameters=batch_sched_delay=0,sched_interval=1,bf_interval=1
 
 PATIENCE = 30
 
+JOB_PATIENCE = 400
+"""Seconds after which a job counts as hung. Beside other tests, each start can spend a minute on its imports."""
+
 
 def obstacle() -> str | None:
     """Why there can be no such cluster here."""
@@ -100,9 +103,9 @@ class SlurmCluster:
 
     def run(self, *command: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
         """A command on the machine of the cluster."""
-        inside = self._inside(*command)
+        inside, environment = self._inside(*command), self._environment()
         return subprocess.run(
-            inside, cwd=cwd, env=self._environment(), capture_output=True, text=True, check=False, timeout=300
+            inside, cwd=cwd, env=environment, capture_output=True, text=True, check=False, timeout=JOB_PATIENCE
         )
 
     def _inside(self, *command: str) -> list[str]:

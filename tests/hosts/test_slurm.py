@@ -16,7 +16,7 @@ import torch
 import gossipsim
 from gossipsim.results import Results
 from tests.helpers import FULL_BATCHES, config
-from tests.hosts.cluster import SlurmCluster, obstacle
+from tests.hosts.cluster import JOB_PATIENCE, SlurmCluster, obstacle
 from tests.integrations.preemption import finish_job, import_job, read_steps
 
 pytest.importorskip("submitit")
@@ -39,7 +39,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SlurmCluster]:
 
 
 def wait_for(found: Any, said: Any) -> None:
-    deadline = time.monotonic() + 120
+    deadline = time.monotonic() + JOB_PATIENCE
     while not found():
         assert time.monotonic() < deadline, said()
         time.sleep(0.1)
@@ -104,6 +104,8 @@ def test_lightning_job_requeues_itself_and_equals_an_undisturbed_one(
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    # A fork server would import the frameworks again at every start. test_preemption.py sends signals to such jobs.
+    monkeypatch.setenv("JOB_START_METHOD", "fork")
     expected = finish_job(tmp_path / "undisturbed", "lightning", "DiLoCo")
     for name in ("requeues", "expects_signal"):
         (tmp_path / name).touch()

@@ -4,6 +4,7 @@
 
 All read real batches through loader workers. Those with one node per rank accumulate two batches per step, decay their
 learning rate, and keep a moving average in a list of tensors. Each rank lists its steps in `steps_RANK`.
+The workers start in Python's default way, unless the environment variable `JOB_START_METHOD` names another.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ def save_result(*weights: Tensor) -> None:
 
 
 def make_loader(samples: Any) -> DataLoader[Any]:
-    return DataLoader(samples, batch_size=4, num_workers=1)
+    return DataLoader(samples, batch_size=4, num_workers=1, multiprocessing_context=os.environ.get("JOB_START_METHOD"))
 
 
 def list_remaining_batches(loader: Iterable[Tensor], step: int) -> Iterator[Tensor]:
