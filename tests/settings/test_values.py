@@ -183,7 +183,6 @@ class CompressesAnswer(Strategy):
         nodes.X -= nodes.learning_rates() * mix.from_server(answer, mix.present)
 
 
-@pytest.mark.slow
 def test_server_sends_a_compressed_answer():
     run = minimize(strategy=CompressesAnswer(), lr=0.5).run
     x = X0.numpy().copy()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import sqlite3
 from dataclasses import dataclass
+from types import ModuleType
 
 import numpy as np
 import pytest
@@ -118,6 +119,8 @@ IMPURE = {
     "hook": HOOKED,
     "all_reduce": lambda x: torch.distributed.all_reduce(x.sum()),
     "is_trial": lambda x: gs.is_trial(),
+    "inner call": lambda x: gs.minimize(torch.sum, x),
+    "our package": lambda x: getattr(gs, x)(),
 }
 
 
@@ -145,6 +148,14 @@ def test_forward_that_saves_is_unknown_to_engines():
             return super().forward(inputs)
 
     assert read_code([Saving(2, 2)]).unknown == "uses save"
+
+
+def test_name_in_our_package_leads_to_its_object_and_to_no_module():
+    """Reading every module of the process would take seconds in each call."""
+    code = read_code([lambda rows: [gs.compression.TopK(k=1), lambda: gs.strategies.FedAvg(RADII[0])]])
+    assert code.unknown == "uses gossipsim.compression.TopK"
+    assert {id(gs.compression.TopK), id(gs.strategies.FedAvg), id(RADII)} <= code.objects.keys()
+    assert not any(isinstance(value, ModuleType) for value in code.objects.values())
 
 
 def test_step_is_read_with_the_members_of_the_model_that_it_names():

@@ -372,14 +372,23 @@ class _CodeReader:
             value = self._watch_variable(name, lambda: read_closure(function).get(name))
         else:
             value = self._watch_variable(name, partial(function.__globals__.get, name, vars(builtins).get(name)))
-        if value is sys.modules["gossipsim"]:  # its lazy exports lead to all modules
-            paths = {path for path in list_dotted_reads(function.__code__) if path[0] == name}
-            return is_trial if paths == {(name, "is_trial")} else value
+        if value is sys.modules["gossipsim"]:
+            return self._read_exports(function, name)
         if isinstance(value, FunctionType) and value.__module__ == "torch.utils.checkpoint":
             self._record_checkpointing(function)
         elif value is setattr:
             self._record_state_change(function, "calls setattr")
         return value
+
+    def _read_exports(self, function: FunctionType, alias: str) -> tuple[object, ...]:
+        """What a function names through our package, as in `gs.compression.TopK`.
+
+        The package itself would lead, through its lazy imports, to every module in the process. That takes seconds.
+        """
+        paths = [path[1:] for path in list_dotted_reads(function.__code__) if path[0] == alias]
+        for path in paths:
+            self._record_unknown(f"uses {'.'.join(('gossipsim', *path))}")  # it may be a call that trains and writes
+        return tuple(map(_find_export, paths or [()]))
 
     def _watch_variable(self, name: str, read: Callable[[], object]) -> object:
         value = read()
@@ -456,6 +465,15 @@ class _CodeReader:
             self._report.checkpoints = True
         else:
             self._record_unknown("may use activation checkpointing")
+
+
+def _find_export(path: Iterable[str]) -> object:
+    """The first object on a path from our package that is no module, or else the last module."""
+    value: object = sys.modules["gossipsim"]
+    for name in path:
+        if isinstance(value, ModuleType):
+            value = getattr(value, name, None)
+    return value
 
 
 def _list_slots(owner: object, names: set[str]) -> Iterator[str]:
