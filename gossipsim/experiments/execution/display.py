@@ -106,7 +106,8 @@ class _ActiveRun:
             step=None if self.total is None else self.pace.step,
             total=self.total,
             loss=self.loss,
-            metric="" if self.metrics.get("step") == 0 else self.main_metric,
+            metric=self.main_metric,
+            evaluated_step=self.metrics.get("step"),
             speed=None if speed is None else speed * self.entry.run.network["nodes"],
             remaining=self.remaining(now),
         )
@@ -268,7 +269,7 @@ class Display(Observer):
     def _print_heartbeat(self, entry: RunEntry, line: Line) -> None:
         share = f" ({line.step / line.total:.0%})" if line.total and line.step is not None else ""
         loss = "" if line.loss is None else f", loss {line.loss:.4g}"
-        latest = line.metric or f"{format_speed(line.speed)} node-steps/s"
+        latest = line.shown_metric or f"{format_speed(line.speed)} node-steps/s"
         figures = f": step {line.step}/{line.total}{share}{loss}, {latest}, ETA {format_duration(line.remaining)}"
         print_plain(self.console, f"running {self._format_title(entry, len('running ' + figures))}{figures}")
 

@@ -25,10 +25,12 @@ from gossipsim.experiments.execution.header import Header
 from gossipsim.experiments.execution.local import LocalExecutor
 from gossipsim.experiments.execution.progress import Estimate, Line, Overall, Pace, ProgressView, UnderWay, Work
 from gossipsim.experiments.execution.progress.bars import TerminalBars
+from gossipsim.experiments.execution.progress.snapshot import RunState
 from gossipsim.experiments.execution.progress.table import choose_metric_scopes, format_main_metric
 from gossipsim.experiments.execution.run_entry import RunEntry
 from gossipsim.results import load
 from gossipsim.results.coordinates import Coordinates
+from gossipsim.results.files import LABELS
 from gossipsim.results.tables import mean_table
 from gossipsim.spec.config import plan
 from tests.experiments.execution.summary import print_summary
@@ -137,6 +139,16 @@ def test_a_running_line_omits_the_untrained_model(entries: list[RunEntry], now: 
         now[0] += 2 * HEARTBEAT
         display.progressed(entries[1], message(50))
     assert "step 50/100" in file.getvalue()
+    assert ("train_loss 0.25" in file.getvalue()) == (evaluated > 0)
+
+
+@pytest.mark.parametrize("evaluated", [0, 10])
+def test_the_bar_of_a_stored_run_omits_the_untrained_model(evaluated: int) -> None:
+    metrics = {"step": evaluated, "train_loss": 0.25}
+    state = RunState("run", dict.fromkeys(LABELS, "any"), 0, step=50, total_steps=100, metrics=metrics)
+    screen, file = console(200, terminal=False)
+    screen.print(ProgressView([state.line()], Overall(total=1, ended=0), varying=()))
+    assert "50/100" in file.getvalue()
     assert ("train_loss 0.25" in file.getvalue()) == (evaluated > 0)
 
 

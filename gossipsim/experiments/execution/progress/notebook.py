@@ -27,7 +27,8 @@ class NotebookBar:
         self._last_update = time.monotonic()
         begun = sum(line.step / line.total for line in lines if line.step and line.total)
         share = (overall.ended + begun) / max(1, overall.total)
-        figures = [count for count, _ in overall.counts()] + [line.metric for line in lines[:1] if line.metric]
+        figures = [count for count, _ in overall.counts()]
+        figures += [line.shown_metric for line in lines[:1] if line.shown_metric]
         if overall.ended < overall.total:
             figures.append(f"ETA {format_duration(overall.remaining)}")
         else:

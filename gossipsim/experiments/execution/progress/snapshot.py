@@ -77,14 +77,14 @@ class RunState:
         return Work(tuple(self.labels[label] for label in LABELS), 1.0)
 
     def line(self, rank_by: str | None = None) -> Line:
-        metric = format_main_metric(self.metrics, self.spec, rank_by, self.stage, self.scope)
         return Line(
             self.short_labels or self.labels,
             self.seed,
             step=self.step,
             total=self.total_steps,
             loss=self.loss,
-            metric="" if self.metrics.get("step") == 0 else metric,
+            metric=format_main_metric(self.metrics, self.spec, rank_by, self.stage, self.scope),
+            evaluated_step=self.metrics.get("step"),
             speed=self.speed,
             remaining=self.remaining,
             silent=self.silent,

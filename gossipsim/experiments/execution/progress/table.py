@@ -45,7 +45,7 @@ MIN_NUMBER_WIDTH = 8
 class Line:
     """A running run. `speed` is in node-steps per second, `remaining` and `silent` in seconds.
 
-    `metric` is empty while only the untrained model has been evaluated, since its value would seem to be of `step`.
+    `metric` is from the last evaluation, which was at `evaluated_step`.
     """
 
     labels: Mapping[str, str]
@@ -54,9 +54,15 @@ class Line:
     total: int | None = None
     loss: float | None = None
     metric: str = ""
+    evaluated_step: int | None = None
     speed: float | None = None
     remaining: float | None = None
     silent: float | None = None
+
+    @property
+    def shown_metric(self) -> str:
+        """Empty while only the untrained model has been evaluated, since its value would seem to be of `step`."""
+        return "" if self.evaluated_step == 0 else self.metric
 
 
 @dataclass(frozen=True)
@@ -126,7 +132,7 @@ def _render_runs(lines: Sequence[Line], varying: Collection[str], width: int) ->
 
 def _list_number_columns(lines: Sequence[Line], *, is_wide: bool) -> dict[str, list[str]]:
     columns = {"step": list(map(_format_steps, lines)), "loss": list(map(_format_loss, lines))}
-    columns["latest"] = [line.metric for line in lines]
+    columns["latest"] = [line.shown_metric for line in lines]
     if is_wide:
         columns["node-steps/s"] = [format_speed(line.speed) for line in lines]
     columns["ETA"] = list(map(_format_remaining, lines))
