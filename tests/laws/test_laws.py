@@ -201,7 +201,7 @@ def test_layout_of_independent_starts_and_augmented_data() -> None:
     testing.layout(experiment(init="independent", augment=augment, log={"train_loss": 3, "learning_rate": 1}))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, cover=["learner", "strategy"])
 @pytest.mark.parametrize(
     ("learner", "strategy"),
     _with_learners(QUADRATIC, [name for name in LEARNERS if name != QUADRATIC], PLAIN_ON_ONE_NODE),

@@ -38,7 +38,7 @@ def smooth(n, bound):
     return True
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.sampled(8, slow=62)
 @pytest.mark.parametrize("make", [BaseGraph, SimpleBaseGraph])
 @pytest.mark.parametrize("k", PEERS)
 @pytest.mark.parametrize("n", SIZES)

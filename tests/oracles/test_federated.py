@@ -47,7 +47,7 @@ def test_federated_trajectories_match_their_recursions(method: str, graph: str, 
     assert np.abs(X - recursion(STEPS, everyone, graph)).max() <= 1e-10
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, cover=["method", "steps"])
 @pytest.mark.parametrize("steps", [7, 22, 62])
 @pytest.mark.parametrize("method", METHODS)
 def test_trajectories_with_absent_nodes_match_their_recursions(method: str, steps: int, tmp_path: Path) -> None:

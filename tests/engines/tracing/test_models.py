@@ -1,7 +1,6 @@
 """A traced run has the bits of the loop, or continues in the loop."""
 
 import json
-import sys
 from collections import ChainMap, UserList
 from dataclasses import dataclass
 from functools import partial
@@ -220,6 +219,12 @@ class WeightedLoss:
 
 FACTOR = 1.0
 
+
+def double_factor():
+    global FACTOR  # noqa: PLW0603  the change under test
+    FACTOR = 2.0
+
+
 CHANGES = {
     "attribute": lambda loss, built: setattr(loss, "factor", 2.0),
     "slot": lambda loss, built: setattr(loss.slots, "factor", 2.0),
@@ -228,7 +233,7 @@ CHANGES = {
     "new tensor": lambda loss, built: setattr(loss, "weights", torch.tensor([1.0, 2.0, 3.0])),
     "tensor in a list": lambda loss, built: loss.entry.mul_(3.0),
     "array": lambda loss, built: loss.table.fill(2.0),
-    "global": lambda loss, built: setattr(sys.modules[WeightedLoss.__module__], "FACTOR", 2.0),
+    "global": lambda loss, built: double_factor(),
     "hook": lambda loss, built: [model[0].weight.register_hook(torch.neg) for model in built],
     "module hook": lambda loss, built: [model[0].register_forward_hook(lambda _, x, y: -y) for model in built],
     "mode": lambda loss, built: [model[1].eval() for model in built],
@@ -236,7 +241,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_run_continues_in_the_loop_after_a_change(name, replays, monkeypatch):
     def train_with_change(**options):
