@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import sys
 from importlib.machinery import ModuleSpec
@@ -12,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from gossipsim.experiments.execution.trackers import GrowingRecords
+from gossipsim.experiments.execution.trackers import GrowingRecords, Tracking
+from gossipsim.trainers.recorder import Recorder
 from tests.cli.conftest import Workplace
 from tests.helpers import config
 
@@ -96,8 +98,6 @@ def test_a_wandb_like_library_gets_a_run_per_run(place: Workplace, trackio: Fake
         assert run.arguments["config"]["network"]["nodes"] == 4
         assert run.arguments["config"]["seed"] == seed
         assert run.finished == {}
-        steps = [step for step, _ in run.logged]
-        assert steps == sorted(steps)
         for kind in ("steps", "history"):
             logged = [(step, values) for step, values in run.logged if any(n.startswith(kind) for n in values)]
             expected = [
@@ -145,34 +145,35 @@ def test_a_library_that_is_missing_is_refused(place: Workplace, monkeypatch: pyt
     assert line == "--track mlflow: expected tensorboard, wandb, trackio"
 
 
-def test_records_come_in_the_order_of_steps_and_wait_for_whole_lines(tmp_path: Path) -> None:
+def test_each_record_comes_once_even_if_it_is_late_or_half_written(tmp_path: Path) -> None:
     growing = GrowingRecords(tmp_path)
-    assert growing.read_until(None) == []
+    assert growing.read_before(math.inf) == []
     (tmp_path / "steps.jsonl").write_text('{"step": 0}\n{"step": 5}\n{"step": 9}\n{"st')
+    assert growing.read_before(9) == [("steps", {"step": 0}), ("steps", {"step": 5})]
     (tmp_path / "history.jsonl").write_text('{"step": 0, "loss": 2}\n')
-    assert growing.read_until(5) == [
-        ("steps", {"step": 0}),
-        ("history", {"step": 0, "loss": 2}),
-        ("steps", {"step": 5}),
-    ]
-    with (tmp_path / "history.jsonl").open("a") as file:
-        file.write('{"step": 5, "loss": 1}\n')
+    assert growing.read_before(20) == [("steps", {"step": 9}), ("history", {"step": 0, "loss": 2})]
     with (tmp_path / "steps.jsonl").open("a") as file:
         file.write('ep": 12}\n')
-    assert growing.read_until(None) == [
-        ("history", {"step": 5, "loss": 1}),
-        ("steps", {"step": 9}),
-        ("steps", {"step": 12}),
-    ]
-    growing.close()
+    assert growing.read_before(math.inf) == [("steps", {"step": 12})]
+
+
+def test_last_evaluation_comes_with_the_values_that_are_added_to_it(tmp_path: Path) -> None:
+    growing, recorder = GrowingRecords(tmp_path), Recorder(tmp_path, patience=0)
+    recorder.write("history", {"step": 6, "loss": 1})
+    early = growing.read_before(6)
+    recorder.amend({"feasibility_worst": 0.5})
+    recorder.close()
+    assert early + growing.read_before(math.inf) == [("history", {"step": 6, "loss": 1, "feasibility_worst": 0.5})]
 
 
 @pytest.mark.slow
-def test_wandb_offline_keeps_its_files_in_the_experiment(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wandb_offline_keeps_all_records_in_the_experiment(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing is forwarded during the run, so all evaluations arrive after the last record of steps.jsonl."""
+    monkeypatch.setattr(Tracking, "progressed", lambda *_: None)
     monkeypatch.setenv("WANDB_MODE", "offline")
     assert place.run(config(), "--track", "wandb").code == 0
     (file,) = place.folder.glob("wf/exp_0001/wandb/offline-run-*/run-*.wandb")
     assert not (place.folder / "wandb").exists()
     content = file.read_bytes()
-    assert b"history/distance" in content
-    assert all(json.dumps(record["distance"]).encode() in content for record in records(place, "history"))
+    assert b"history/train_loss" in content
+    assert all(json.dumps(record["train_loss"]).encode() in content for record in records(place, "history"))

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import importlib
 import json
+import math
 import shutil
 import textwrap
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
-from typing import IO, TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from gossipsim.results.files import LABELS, safe_name
 from gossipsim.results.metrics import is_finite
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from gossipsim.world.failure import Failure
 
 RECORD_KINDS = ("steps", "history")
-"""Files that are read. At the same step, records of steps.jsonl come first."""
+"""Files that are read."""
 
 
 def check_trackers(names: Sequence[str]) -> tuple[str, ...]:
@@ -68,7 +69,7 @@ class Log(Protocol):
     """One run in a tracker, whose files are in the experiment's directory."""
 
     def record(self, kind: str, step: int, values: Mapping[str, float]) -> None:
-        """Logs the finite numbers of a record as `steps/<field>` or `history/<metric>`. Steps never decrease."""
+        """Logs the finite numbers of a record as `steps/<field>` or `history/<metric>`. Each kind comes in order."""
 
     def end(self, status: str) -> None:
         """Ends the run, with status complete, diverged, failed or interrupted."""
@@ -123,16 +124,15 @@ class Tracking:
 
     def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
         tracked = self._runs.pop(entry)
-        self._forward(tracked, None)
-        tracked.records.close()
+        self._forward(tracked, math.inf)
         for name, log in tracked.logs.items():
             with self._disable_on_error(name):
                 log.end(status)
 
-    def _forward(self, tracked: _TrackedRun, step: int | None) -> None:
+    def _forward(self, tracked: _TrackedRun, step: float) -> None:
         if not tracked.logs:
             return
-        for kind, record in tracked.records.read_until(step):
+        for kind, record in tracked.records.read_before(step):
             values = {name: value for name, value in record.items() if name != "step" and is_finite(value)}
             for name, log in list(tracked.logs.items()):
                 with self._disable_on_error(name):
@@ -159,41 +159,27 @@ class _TrackedRun:
 
 
 class GrowingRecords:
-    """Reads the records of a run while its files are written: each record once, in the order of steps."""
+    """Reads each record of a run once, while its files are written.
+
+    The files are buffered separately, so a record can appear after a later one of the other file.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._files: dict[str, IO[bytes]] = {}
-        self._partial_lines = dict.fromkeys(RECORD_KINDS, b"")
-        self._waiting: list[tuple[int, int, dict[str, Any]]] = []
+        self._offsets = dict.fromkeys(RECORD_KINDS, 0)
 
-    def read_until(self, step: int | None) -> list[tuple[str, dict[str, Any]]]:
-        """New records up to `step`, as (kind, record). None: all.
+    def read_before(self, step: float) -> list[tuple[str, dict[str, Any]]]:
+        """The new records of earlier steps, as (kind, record). A run may still rewrite those of its current step."""
+        return [(kind, record) for kind in RECORD_KINDS for record in self._read_file(kind, step)]
 
-        A run that reports step k has written all records before k. Later records are held back, as records of the other
-        file may precede them.
-        """
-        for kind in RECORD_KINDS:
-            self._waiting += [
-                (record["step"], RECORD_KINDS.index(kind), record) for record in self._read(kind) if "step" in record
-            ]
-        self._waiting.sort(key=lambda queued: queued[:2])
-        ready = [queued for queued in self._waiting if step is None or queued[0] <= step]
-        self._waiting = self._waiting[len(ready) :]
-        return [(RECORD_KINDS[kind], record) for _, kind, record in ready]
-
-    def close(self) -> None:
-        for file in self._files.values():
-            file.close()
-
-    def _read(self, kind: str) -> list[dict[str, Any]]:
-        if kind not in self._files:
-            path = self._directory / f"{kind}.jsonl"
-            if not path.exists():
-                return []
-            self._files[kind] = path.open("rb")
-        *lines, self._partial_lines[kind] = (self._partial_lines[kind] + self._files[kind].read()).split(b"\n")
-        return [json.loads(line) for line in lines]
+    def _read_file(self, kind: str, step: float) -> Iterator[dict[str, Any]]:
+        with suppress(FileNotFoundError), (self._directory / f"{kind}.jsonl").open("rb") as file:
+            file.seek(self._offsets[kind])
+            for line in file:
+                if not line.endswith(b"\n") or (record := json.loads(line))["step"] >= step:
+                    return
+                self._offsets[kind] += len(line)
+                yield record
 
 
 class TensorBoardLog:
@@ -235,9 +221,6 @@ class _WandbLikeLog:
         # trackio would end the previous run of the same context.
         self._run = Context().run(library.init, **arguments, **options)
 
-    def record(self, kind: str, step: int, values: Mapping[str, float]) -> None:
-        self._run.log({f"{kind}/{name}": value for name, value in values.items()}, step=step)
-
 
 class WandbLog(_WandbLikeLog):
     """Files under `<experiment>/wandb`; WANDB_MODE=offline needs no network and no account."""
@@ -247,6 +230,11 @@ class WandbLog(_WandbLikeLog):
         settings = wandb.Settings(silent=True, console="off")  # its console capture would record the progress bars
         folder = str(experiment.directory.resolve())
         super().__init__(wandb, experiment, entry, dir=folder, reinit="create_new", settings=settings)
+        # wandb drops a record whose own `step` is lower than an earlier one, so the curves get another axis.
+        self._run.define_metric("*", step_metric="step")
+
+    def record(self, kind: str, step: int, values: Mapping[str, float]) -> None:
+        self._run.log({"step": step} | {f"{kind}/{name}": value for name, value in values.items()})
 
     def end(self, status: str) -> None:
         self._run.finish(exit_code=int(status not in ("complete", "diverged")))
@@ -257,6 +245,9 @@ class TrackioLog(_WandbLikeLog):
 
     def __init__(self, experiment: Experiment, entry: RunEntry) -> None:
         super().__init__(importlib.import_module("trackio"), experiment, entry, embed=False)
+
+    def record(self, kind: str, step: int, values: Mapping[str, float]) -> None:
+        self._run.log({f"{kind}/{name}": value for name, value in values.items()}, step=step)
 
     def end(self, status: str) -> None:
         self._run.finish()
