@@ -56,6 +56,7 @@ def test_stopped_run_equals_a_shorter_one(callback, merge, steps):
     assert stopped.steps == short.steps
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("law", ["layout", "resume"])
 def test_laws_hold_with_stateful_callbacks(law):

@@ -75,7 +75,7 @@ class Gathering:
         mix.gather(nodes.X)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(2, slow=1)
 @pytest.mark.parametrize(
     "options",
     [
@@ -94,7 +94,7 @@ def test_different_averaging_of_buffers_is_refused(options):
     assert [run.summary.get("buffer_averaging") == "on" for run in results.runs] == [False, False]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(2, slow=1)
 @pytest.mark.parametrize(
     "options",
     [

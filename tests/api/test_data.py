@@ -34,6 +34,7 @@ def training_inputs(dataset, **arguments):
     return train(Recording(5, 3), dataset, overrides={"trainer.params.engine": "loop"}, **arguments), seen
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("source", [*NOISE, "own"])
 def test_random_transforms_are_drawn_on_every_access(source):
@@ -75,6 +76,7 @@ class TwoInputs(nn.Linear):
         return super().forward(x * scale)
 
 
+@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("samples", "arguments"),

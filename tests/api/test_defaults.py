@@ -32,7 +32,7 @@ class OwnMomentum(gs.strategies.DmSGD):
     pass
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("strategy", ["DmSGD", "BEER", gs.strategies.DecentLaM(0.5), OwnMomentum, OwnMomentum()])
 def test_only_strategies_with_plain_steps_lose_the_momentum(strategy, capsys):
     results = train(strategy=gs.sweep("LocalThenGossip", strategy))
@@ -185,7 +185,7 @@ def test_frank_wolfe_without_a_strategy_finds_the_mean(capsys):
     assert list_keys(results) == list_keys(train(optimizer=FRANK_WOLFE, strategy="DeFW", steps=200))
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("selection", [None, {"seeds": [7]}])
 def test_only_methods_that_need_it_get_tracking(selection):
     methods = gs.sweep(FW={"optimizer": FRANK_WOLFE}, SGD={"optimizer": "SGD", "lr": gs.tune(0.001, 0.01, 2.0)})
@@ -258,7 +258,7 @@ def test_shortened_round_is_no_disparity():
     assert "whole_rounds" not in repr(train(strategy=strategies))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize("eval_every", [{}, {"eval_every": 2}], ids=["auto", "placed"])
 @pytest.mark.parametrize(("shorter", "longer"), [(8, 14), (10, 12), (10, 14), (18, 70)])
 def test_longer_run_equals_one_that_had_its_length(shorter, longer, eval_every):
@@ -279,7 +279,7 @@ class Quiet(gs.trainers.Callback):
     pass
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(2, slow=1)
 @pytest.mark.parametrize(
     "option",
     [

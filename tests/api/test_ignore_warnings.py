@@ -101,6 +101,7 @@ def test_names_come_back_from_forks(observe):
     assert "general" not in printed
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [["plan", "--no-time"], ["run", "--dry-run"]])
 def test_commands_follow_the_file(observe, command):

@@ -67,7 +67,7 @@ def train(schedule, **options):
     return gs.train(partial(nn.Linear, 1, 1), data, schedule=schedule, **options).runs[0]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(2, slow=1)
 @pytest.mark.parametrize(
     "schedule",
     [

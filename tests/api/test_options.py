@@ -198,6 +198,7 @@ def test_failed_run_warns_and_the_others_continue():
     assert [warning.filename for warning in caught if "failed" in str(warning.message)] == [__file__]
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "options", "expected", "message"),

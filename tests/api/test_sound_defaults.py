@@ -55,7 +55,7 @@ def check_part(name, **options):
         assert train(**options).last["test_accuracy"] > SOUND_ACCURACY
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(2, slow=11)
 @pytest.mark.parametrize("name", list_names("strategy"))
 def test_strategy_trains_or_is_refused(name):
     check_part(name, strategy=name)
@@ -67,7 +67,7 @@ def test_optimizer_trains_on_skewed_shards_or_is_refused(name):
     check_part(name, optimizer=name, partition=gs.data.Dirichlet(0.1))
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", ["AdaGradSFW", "ProjectedSGD", "StochasticFrankWolfe"])
 def test_optimizer_trains_with_the_set_that_its_refusal_suggests(name):
     constraint = {"class": "L2", "params": {"radius": "auto*10"}}

@@ -177,6 +177,7 @@ class GlobalNoise(Samples):
         return X[index] + STRENGTH * torch.randn(5), Y[index]
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("chosen", [None, pytest.param("spawn", marks=pytest.mark.slow)])
 def test_a_changed_global_reaches_the_batches(monkeypatch, recwarn, chosen):

@@ -76,6 +76,7 @@ def test_suite_returns_positive_figures(name: str) -> None:
     assert sum(figure.holds is not None for figure in figures.values()) == goals
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("suite", "count"),

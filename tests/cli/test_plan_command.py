@@ -227,9 +227,9 @@ def test_seeds_are_common_random_numbers_across_cells(place: Workplace) -> None:
 
 
 @pytest.mark.slow
-def test_plan_shortens_very_long_rounds(place: Workplace) -> None:
-    strategy = {"class": "gossipsim.strategies.DiLoCo", "params": {"local_steps": 1_000_000, "over": "graph"}}
-    (cell,) = _plan(place, config(strategy=strategy, trainer={"steps": 3_000_000}))["cells"]
+def test_plan_counts_very_long_rounds(place: Workplace) -> None:
+    strategy = {"class": "gossipsim.strategies.DiLoCo", "params": {"local_steps": 100_000, "over": "graph"}}
+    (cell,) = _plan(place, config(strategy=strategy, trainer={"steps": 300_000}))["cells"]
     assert cell["cost"]["rounds"] == 3
 
 

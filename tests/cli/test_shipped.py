@@ -75,6 +75,7 @@ def test_paragraphs_of_the_help_have_no_fixed_line_breaks() -> None:
         assert "\n" not in command.help.replace("\n\n", "")
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("arguments", "code", "expected"), [([], 2, "Start here"), (["--help"], 0, "--dry-run")])
 def test_runner_prints_list_and_help_without_torch(arguments: list[str], code: int, expected: str) -> None:

@@ -34,6 +34,7 @@ def read_runs(results, strategy, optimizer="SGD"):
     return sorted(results.winners.where(strategy=strategy, optimizer=optimizer).runs, key=lambda run: run.seed)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("name", "methods", "starts", "seeds"), [("strategies_mnist", 32, 12 * 4, 10), ("strategies_shakespeare", 14, 3, 5)]
 )

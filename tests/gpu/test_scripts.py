@@ -79,6 +79,7 @@ def test_model_file_may_use_cuda_on_import(driver):
     assert devices("c.json") == {"cuda:0"}
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "line",

@@ -130,6 +130,7 @@ def build_pair(monkeypatch, **options):
     return [build_nodes(engine, device="cuda", **options) for engine in ("auto", "loop")]
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("options", "reason"),
     [

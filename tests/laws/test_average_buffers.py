@@ -108,7 +108,7 @@ class Copying(nn.Module):
         return x[:, :10] + 0 * self.weight
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(2, slow=1)
 @pytest.mark.parametrize("links", [None, gs.network.Links(drop=0.3)], ids=["reliable", "drops"])
 @pytest.mark.parametrize(
     "options",
@@ -202,7 +202,7 @@ def test_buffers_travel_uncompressed_and_take_the_time_of_their_bytes():
     torch.testing.assert_close(averaged.model(0)[2].running_var, RING[0] @ variances, rtol=0, atol=1e-15)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("strategy", ["DPSGD", "GradientTracking", "AllReduce", "PushSum", "ADPSGD", Alternating])
 def test_buffers_add_no_latency_and_no_wait_for_stragglers(strategy):
     compute = gs.network.Stragglers(0.1, nodes=[0], slowdown=3.0)
@@ -349,7 +349,7 @@ class Codebook(nn.Module):
 
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "AllReduce", "FedAvg"])
 @pytest.mark.parametrize("growing", [0, 1])  # evaluations load the buffers of node 0
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 def test_resized_buffer_stays_local_and_the_others_are_averaged(growing, strategy):
     means = INPUTS.view(NODES, -1).mean(1)
     shards = np.roll(SHARDS, growing - int(means.argmax()), axis=0).tolist()
@@ -363,6 +363,7 @@ def test_resized_buffer_stays_local_and_the_others_are_averaged(growing, strateg
         torch.testing.assert_close(run.model(node).layers.state_dict(), plain.model(node).state_dict())
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "FedAvg"])
 def test_resized_buffer_keeps_layout_and_resume(strategy):

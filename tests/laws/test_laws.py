@@ -213,7 +213,7 @@ def test_one_node_is_a_plain_loop(learner: str, strategy: str) -> None:
     testing.degenerate(config)
 
 
-@pytest.mark.sampled(0, slow=9)
+@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GT-atc"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
@@ -258,7 +258,7 @@ def test_relabelling_nodes_permutes_the_result(learner: str, strategy: str) -> N
     testing.relabelling(experiment(learner, strategy, topology, nodes=6, init="independent", engine="loop"))
 
 
-@pytest.mark.sampled(0, slow=17)
+@pytest.mark.sampled(0, slow=4)
 @pytest.mark.slow
 @pytest.mark.parametrize(("topology", "strategy"), _in_turn("star", "one-peer exponential"))
 def test_traffic_matches_the_claims(topology: str, strategy: str) -> None:

@@ -39,7 +39,7 @@ def _on_its_graph(strategy: str) -> str:
     return "star" if strategy in TREES else "Erdos-Renyi"
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=10)
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_every_strategy_resumes(strategy: str) -> None:
     assert testing.resume(experiment(QUADRATIC, strategy, _on_its_graph(strategy), nodes=5, engine="loop")) in (2, 3)
@@ -71,7 +71,7 @@ def test_optimizers_resume_with_strategies(learner: str, strategy: str) -> None:
     assert testing.resume(experiment(learner, strategy, "star", nodes=3)) in (2, 3)
 
 
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("learner", STACKABLE)
 def test_stacked_nodes_resume(learner: str) -> None:

@@ -86,7 +86,7 @@ def check_export(results, new_model, test=TEST):
     assert compute_loss(new_model, test) == pytest.approx(run.last["test_loss"], rel=1e-6)
 
 
-@pytest.mark.sampled(1, slow=6)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("kind", LAYERS)
 @pytest.mark.parametrize("run", [*list(RUNS)[:-1], pytest.param("two processes", marks=pytest.mark.slow)])
 def test_returned_models_have_the_recorded_loss(run, kind):

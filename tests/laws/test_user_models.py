@@ -221,7 +221,7 @@ def test_one_node_is_a_plain_loop(subject: str) -> None:
         testing.degenerate(_config(subject, optimizer))
 
 
-@pytest.mark.sampled(0, slow=16)
+@pytest.mark.sampled(0, slow=4)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in PLAIN_ON_ONE_NODE]

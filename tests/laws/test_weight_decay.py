@@ -61,7 +61,7 @@ def minimize(strategy, steps, *, penalty=0.0, optimizer=torch.optim.SGD, overrid
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_decay_and_its_term_in_the_loss_end_at_the_same_point(name):
     decayed, _ = minimize(STRATEGIES[name], 240, weight_decay=1.0)

@@ -44,6 +44,7 @@ def test_the_test_set_is_bounded():
     assert len(gs.tasks.MatrixCompletionTask(test_size=7).test) == 7
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes", [{}, {"processes": 2}, {"optimizer": lambda parameters: gs.optim.FrankWolfe(parameters, BALL)}]

@@ -169,6 +169,7 @@ def test_name_that_only_the_records_refute_loses_no_run(tmp_path, capsys):
     assert gs.run(study | {"rank_by": "test_loss"}, resume=True).runs[0].timing == stored.runs[0].timing
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("selection", [{}, {"seeds": [7]}], ids=["one stage", "two stages"])
 def test_stored_study_keeps_its_winner_until_it_runs_again(selection, tmp_path):

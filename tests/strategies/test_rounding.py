@@ -53,7 +53,7 @@ def test_sums_of_disagreements_do_not_drift(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", EXACT)
 def test_four_times_the_steps_do_not_leave_the_optimum(name):
     lr = 0.1

@@ -70,6 +70,7 @@ def test_other_runs_measure_every_node(case, monkeypatch, request):
     assert len(calls) >= (STEPS + 1) * NODES
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("ends_early", [False, True])

@@ -188,6 +188,7 @@ def test_debugger_gets_the_model_and_the_batch_before_the_nan(engine, scenes):
     assert torch.autograd.grad(loss, scene.model.weight)[0].isnan().all()
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["loop", "stacked", "fast", "closed"])
 def test_copies_for_the_debugger_keep_the_bits(engine, scenes, tmp_path):

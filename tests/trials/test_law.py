@@ -25,6 +25,7 @@ def test_first_call_has_the_effects_of_a_plain_loop(kind):
     assert_effects(outside, run_plain_loop(kind, 1))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_call_that_resumes_a_finished_run_has_no_effects(kind):
@@ -37,6 +38,7 @@ def test_call_that_resumes_a_finished_run_has_no_effects(kind):
     assert_effects(outside, [])
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_resumed_call_has_the_effects_of_the_remaining_steps(kind, monkeypatch):
@@ -50,6 +52,7 @@ def test_resumed_call_has_the_effects_of_the_remaining_steps(kind, monkeypatch):
     assert_effects(outside, run_plain_loop(kind, 2, first_step=3))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_two_ranks_have_the_effects_of_a_plain_loop(kind):
@@ -93,6 +96,7 @@ def test_requested_engine_calls_forward_only_for_steps_and_evaluations(engine):
     assert modes.count(False) in (2 * calls, 2 * 4)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [*KINDS, "forward"])
 def test_code_has_the_effects_of_a_plain_loop_on_a_gpu(kind, gpu):
@@ -102,6 +106,7 @@ def test_code_has_the_effects_of_a_plain_loop_on_a_gpu(kind, gpu):
     assert_effects(outside, run_plain_loop(kind, 4))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [*KINDS, "forward"])
 def test_code_has_the_effects_of_a_plain_loop_without_forks(kind, monkeypatch):

@@ -49,6 +49,7 @@ def test_loss_that_counts_its_calls_has_the_result_of_a_plain_loop():
     torch.testing.assert_close(train(loss=WarmUp()).model().weight, plain.weight)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("has_forks", [True, False])
 def test_exit_on_made_up_values_ends_nothing(has_forks, monkeypatch):
@@ -137,7 +138,7 @@ LOSSES = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize("name", LOSSES)
 def test_log_in_a_loss_changes_no_record(name):
     cls, outputs, targets, loss, options = LOSSES[name]
@@ -249,6 +250,7 @@ def test_longer_run_does_not_continue_a_loss_with_its_own_generator(library):
     assert_equal_runs(longer, train(loss=Noisy(), steps=8, name="undisturbed"))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["loss", "training_step"])
 def test_tensors_of_code_with_effects_follow_it_to_the_gpu(kind, gpu):
@@ -385,6 +387,7 @@ def test_step_with_a_thread_pool_trains():
     torch.testing.assert_close(results.runs[0].parameters(), train(name="plain").runs[0].parameters())
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["file", "pipe"])
 def test_objective_with_another_program_keeps_its_result_and_rate(way):

@@ -92,6 +92,7 @@ def _stuck(transport: Transport) -> None:
 OTHERS = {"exchange": _meet, "are stuck": _stuck, "have finished": lambda transport: None}
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("then", OTHERS)
@@ -103,6 +104,7 @@ def test_an_exception_names_the_culprit_and_the_node(then: str) -> None:
     assert "in _raise" in (failure.traceback or "")
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("then", OTHERS)
@@ -112,6 +114,7 @@ def test_a_killed_rank_is_the_culprit(then: str) -> None:
     assert failure.message == "rank 1 was killed by SIGKILL before the run had finished"
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("then", OTHERS)
 @pytest.mark.parametrize("code", [0, 3])
@@ -237,6 +240,7 @@ time.sleep(60)
 """
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="ranks follow their launcher by a Linux system call")
 @pytest.mark.usefixtures("way")

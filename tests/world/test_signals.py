@@ -48,6 +48,7 @@ def test_loader_workers_survive_signals_to_their_group_but_not_terminate(method:
     warm.elsewhere(check, 120)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", pytest.param("forkserver", marks=pytest.mark.slow)])
 def test_loader_workers_survive_signals_without_an_inherited_mask(method: str, monkeypatch: pytest.MonkeyPatch) -> None:

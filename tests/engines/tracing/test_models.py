@@ -69,7 +69,7 @@ def assert_equal_runs(run, loop):
     torch.testing.assert_close(run.model(node=1).state_dict(), loop.model(node=1).state_dict(), rtol=0, atol=0)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(2, slow=3)
 @pytest.mark.parametrize("name", NETWORKS)
 def test_a_traced_model_has_the_bits_of_the_loop(name, replays):
     run = train(NETWORKS[name])
@@ -90,7 +90,7 @@ SETTINGS = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize("name", SETTINGS)
 def test_other_settings_have_the_bits_of_the_loop(name, replays):
     network = NETWORKS["batch norm and dropout"]
@@ -176,7 +176,7 @@ UNTRACEABLE = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(2, slow=1)
 @pytest.mark.parametrize("reason", UNTRACEABLE)
 def test_a_model_that_a_trace_cannot_repeat_keeps_the_loop(reason, replays):
     run = train(UNTRACEABLE[reason])
@@ -241,7 +241,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=3)
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_run_continues_in_the_loop_after_a_change(name, replays, monkeypatch):
     def train_with_change(**options):
@@ -288,7 +288,7 @@ HOLDERS = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(2, slow=1)
 @pytest.mark.parametrize("name", HOLDERS)
 def test_a_loss_sees_a_change_in_any_kind_of_container(name, replays):
     def train_with_change(**options):
@@ -320,7 +320,7 @@ def set_computed_name():
     return lambda: getattr(cls, name), lambda: setattr(cls, name, 2.0)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(2, slow=1)
 @pytest.mark.parametrize("nodes", [4, 2])
 @pytest.mark.parametrize("prepare", [set_new_class_attribute, set_learning_rate, set_computed_name])
 def test_a_loss_sees_a_change_that_its_text_does_not_show(prepare, nodes, replays):

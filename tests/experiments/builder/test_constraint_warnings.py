@@ -50,6 +50,7 @@ def test_strategy_keeps_nodes_feasible_or_warns(name):
             testing.feasibility(document)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "document",
@@ -130,6 +131,7 @@ def test_own_optimizer_is_measured_on_the_set_of_the_task(run):
         assert own.last[metric] == pytest.approx(built_in.last[metric], abs=1e-12)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["loop", "stacked", "closed"])
 def test_samples_and_projections_are_counted_by_every_engine(engine, run):

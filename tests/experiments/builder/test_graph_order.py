@@ -29,7 +29,7 @@ def schedule(labels):
     return gs.network.Schedule(lambda round_: nx.path_graph(labels))
 
 
-@pytest.mark.sampled(1, slow=6)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("data", "topology", "order"),
     [

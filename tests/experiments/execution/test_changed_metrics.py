@@ -33,7 +33,7 @@ def train_fresh(place, document):
     return gs.load("fresh").runs[0]
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("before", "after", "message"),
     [

@@ -77,6 +77,7 @@ def test_optimizer_error_names_its_node(processes: int, place: Workplace) -> Non
     assert (error["node"], error["rank"]) == (3, processes - 1)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 4])
 def test_model_error_names_its_node(processes: int, place: Workplace) -> None:

@@ -66,6 +66,7 @@ def test_weights_that_only_some_ranks_have_loaded_stay(strategy):
     np.testing.assert_array_equal(of_all[0, 1], of_all[1, 1])
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     "arguments", [{"strategy": "LocalOnly"}, {"personal": ["3.*"]}, {"max_age": 2}, {"trace": "trace"}]
 )

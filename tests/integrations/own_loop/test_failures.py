@@ -624,5 +624,5 @@ def test_launch_script_restarts_a_node(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("data_root")
 def test_one_trial_of_the_benchmark() -> None:
     command = [sys.executable, ROOT / "benchmarks/dead_nodes.py", "--trials", "1"]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=400, check=False)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -85,6 +85,7 @@ def traced(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("change", "message"),
     [

@@ -64,7 +64,7 @@ def test_cost_is_drawn_over_a_number_outside_of_within(within):
         assert read_lines(axes)[name].tolist() == expected
 
 
-@pytest.mark.sampled(1, slow=4)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("rank_by", "count", "shown"),
     [

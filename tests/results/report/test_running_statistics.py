@@ -47,6 +47,7 @@ class FrozenNorm(nn.BatchNorm1d):
         return super().train(False)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("norm", "expected"),
@@ -144,7 +145,7 @@ class Retying(nn.Linear):
         return super().forward(x) + self.b
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("starts_tied", "first_input", "settings", "warns"),
     [
@@ -165,7 +166,7 @@ def test_tied_buffers_are_averaged_or_get_a_warning(starts_tied, first_input, se
         assert run.model().b == (run.model(0).b + run.model(1).b) / 2
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("sign", "settings"),
     [

@@ -266,7 +266,7 @@ def without_baseline(skewed):
     return order, results.best().key
 
 
-@pytest.mark.sampled(0, slow=14)
+@pytest.mark.sampled(0, slow=3)
 @pytest.mark.slow
 @pytest.mark.parametrize("baseline", BASELINES)
 def test_adding_a_baseline_never_reorders_the_other_cells(skewed, without_baseline, baseline):

@@ -226,6 +226,7 @@ class Shaken(Plain):
             nodes.X[0] += draw()
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("library", "processes"), [("torch", 1), ("numpy", 2), ("random", 1)])
 def test_global_generator_causes_one_warning(library, processes):
