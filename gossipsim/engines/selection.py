@@ -23,10 +23,11 @@ selects it on a CPU.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import torch
 
@@ -39,6 +40,7 @@ from gossipsim.engines.pytorch_checks import try_stacked_forward_pass
 from gossipsim.engines.refusals import NOT_APPLICABLE, Refusal, Unstackable, combine_refusals, format_refusal
 from gossipsim.engines.stacked.engine import UNEQUAL_MODELS
 from gossipsim.engines.supervisor import Choice, EngineSupervisor
+from gossipsim.tasks.closed_form import get_criterion
 from gossipsim.tasks.task import Task
 from gossipsim.utils.trials import trial_mode
 from gossipsim.world import World
@@ -165,4 +167,16 @@ def _choose_first(
         return Choice(engine, plan.name, plan.detail)
     accuracy = "equal up to rounding" if request.engine == "auto" else "requested"
     code = None if plan.network is None else request.profile.code
-    return Choice(engine, plan.name, plan.detail + accuracy, plan.network, code)
+    return Choice(engine, plan.name, plan.detail + accuracy, plan.network, code, _watch_loss(request, plan))
+
+
+def _watch_loss(request: Request, plan: Plan) -> Callable[[], bool] | None:
+    """A function that tells whether a standard loss of PyTorch that the plan compiles has changed; None if none can."""
+    if not request.config.has_other_effects:
+        return None
+    task: Any = request.task
+    # Seeds share their machine code, so it has the loss with which the first of them began.
+    criterion = request.config.findings.setdefault("criterion", get_criterion(task))
+    if criterion is None or (plan.network is not None and plan.network.form is None):
+        return None
+    return lambda: bool(task.find_criterion() != criterion)

@@ -1,7 +1,7 @@
 """Keeps a run on an engine that supports it.
 
-Selection only sees the start of a run. If a hook, a changed variable or a batch of another shape appears later, "auto"
-continues in the loop with the state of all nodes. An engine that was requested by name raises an error instead.
+Selection only sees the start of a run. If a hook, a changed variable or loss, or a batch of another shape appears
+later, "auto" continues in the loop with the state of all nodes. An engine that was requested raises an error instead.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ class Choice(NamedTuple):
         name: The name of the selected engine. A process without nodes runs an empty loop in its place.
         network: The compiled network, which also serves evaluations.
         code: The Python code that the network replaces.
+        has_changed_loss: Tells whether the task's loss differs by now from the one that the engine has compiled.
     """
 
     engine: Engine
@@ -40,6 +41,7 @@ class Choice(NamedTuple):
     reason: str
     network: CompiledModel | None = None
     code: CodeReport | None = None
+    has_changed_loss: Callable[[], bool] | None = None
 
 
 class EngineSupervisor:
@@ -109,10 +111,16 @@ class EngineSupervisor:
         """Switches to the loop if an engine that does not call each node's model cannot continue. Collective."""
         if (self.engine.shares_models or self.compiled is not None) and (reason := self._find_unsupported_change()):
             self._switch_to_loop(reason)
+        self.check_loss()
         if self._shape_check is not None:
             engine = self.engine if self._shares_compiled_models else None
             if not self._shape_check.accepts_batches(engine) and engine is not None:
                 self._switch_to_loop(UNEQUAL_BATCHES)
+
+    def check_loss(self) -> None:
+        """Switches to the loop if a compiled loss has since got weights or smoothing, for example. Collective."""
+        if self._has_changed_loss is not None and self._has_changed_loss():
+            self._switch_to_loop("an option of the loss has changed")
 
     def check_traces(self) -> None:
         """Raises ValueError if the run has relied on a trace that differs from its function."""
@@ -181,7 +189,7 @@ class EngineSupervisor:
         self.engine.load_state_dict(trees)
 
     def _use_choice(self, choice: Choice) -> None:
-        self.engine, self._name, self._reason, self.compiled, self._compiled_code = choice
+        self.engine, self._name, self._reason, self.compiled, self._compiled_code, self._has_changed_loss = choice
 
     def _select_again(self, **exclusions: bool) -> None:
         with self._keep_rows():

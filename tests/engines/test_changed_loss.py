@@ -1,0 +1,65 @@
+"""Machine code stops computing a standard loss when other code changes one of its options."""
+
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+import gossipsim as gs
+
+pytestmark = pytest.mark.usefixtures("in_tmp_path")
+
+INPUTS = torch.randn(80, 6, generator=torch.Generator().manual_seed(0))
+LABELS = (INPUTS[:, 0] > 0).long()
+MODELS = {
+    "closed": lambda: nn.Linear(6, 2),
+    "fast": lambda: nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 2)),
+}
+
+
+def smooth_partial():
+    loss = partial(functional.cross_entropy, label_smoothing=0.0)
+    return loss, lambda: loss.keywords.update(label_smoothing=0.3)
+
+
+def weigh_module():
+    loss = nn.CrossEntropyLoss()
+    return loss, lambda: setattr(loss, "weight", torch.tensor([1.0, 4.0]))
+
+
+def train(model, make_loss, **options):
+    """The loss changes after step 4."""
+    loss, change = make_loss()
+
+    class Changing(gs.strategies.LocalThenGossip):
+        def round(self, nodes, mix):
+            super().round(nodes, mix)
+            if nodes.step == 4:
+                change()
+
+    options = {"nodes": 4, "steps": 8, "batch_size": 8, "eval_every": 4, "jobs": 1} | options
+    return gs.train(MODELS[model], (INPUTS, LABELS), loss=loss, strategy=Changing(), **options).runs
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("options", [{}, {"eval_every": 8}, {"seeds": [0, 1]}], ids=["evaluated", "between", "seeds"])
+@pytest.mark.parametrize(
+    ("engine", "make_loss"), [("closed", weigh_module), ("fast", weigh_module), ("fast", smooth_partial)]
+)
+def test_parameters_and_records_equal_those_of_the_loop(engine, make_loss, options):
+    runs = train(engine, make_loss, **options)
+    timing = (runs[0].directory / "timing.jsonl").read_text()
+    assert f'"{engine}: ' in timing
+    assert "an option of the loss has changed" in timing
+    for run, plain in zip(runs, train(engine, make_loss, engine="loop", **options), strict=True):
+        np.testing.assert_allclose(run.parameters(), plain.parameters(), atol=1e-5)
+        np.testing.assert_allclose(*([record["train_loss"] for record in r.history] for r in (run, plain)), rtol=1e-5)
+
+
+@pytest.mark.slow
+def test_a_requested_engine_names_the_change():
+    with pytest.raises(ValueError, match="an option of the loss has changed"):
+        train("closed", weigh_module, engine="closed", on_error="raise")
