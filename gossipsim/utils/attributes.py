@@ -10,8 +10,8 @@ from typing import Any
 def get_attributes(value: object) -> Mapping[str, Any]:
     """The object's `__dict__` itself, or an empty dict if it has none.
 
-    An object with `__slots__` passes the name `__dict__` to its `__getattr__`, which may answer with anything, or look
-    it up as a key.
+    An object with `__slots__` passes the name `__dict__` to its `__getattr__`, which may answer with anything, or raise
+    any error.
 
     >>> class Settings(dict):
     ...     __slots__ = ()
@@ -21,6 +21,6 @@ def get_attributes(value: object) -> Mapping[str, Any]:
     """
     try:
         attributes = value.__dict__
-    except AttributeError, KeyError:
+    except Exception:
         return {}
     return attributes if isinstance(attributes, dict | MappingProxyType) else {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import sqlite3
+import sys
 from dataclasses import dataclass
 from types import ModuleType
 
@@ -156,6 +157,26 @@ def test_name_in_our_package_leads_to_its_object_and_to_no_module():
     assert code.unknown == "uses gossipsim.compression.TopK"
     assert {id(gs.compression.TopK), id(gs.strategies.FedAvg), id(RADII)} <= code.objects.keys()
     assert not any(isinstance(value, ModuleType) for value in code.objects.values())
+
+
+def test_our_package_as_a_value_leads_only_to_its_own_modules():
+    expected = gs.strategies.FedAvg
+    code = read_code([lambda name: getattr(gs, name).FedAvg])
+    assert id(expected) in code.objects
+    assert id(sys.modules) not in code.objects
+
+
+def test_object_that_raises_for_every_name_can_be_read():
+    """As the placeholders of pydantic do."""
+
+    class Placeholder:
+        __slots__ = ()
+
+        def __getattr__(self, name):
+            raise TypeError("not defined yet")
+
+    placeholder = Placeholder()
+    assert id(placeholder) in read_code([lambda: placeholder]).objects
 
 
 def test_step_is_read_with_the_members_of_the_model_that_it_names():

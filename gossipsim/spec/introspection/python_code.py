@@ -385,10 +385,10 @@ class _CodeReader:
 
         The package itself would lead, through its lazy imports, to every module in the process. That takes seconds.
         """
-        paths = [path[1:] for path in list_dotted_reads(function.__code__) if path[0] == alias]
+        paths = [path[1:] for path in list_dotted_reads(function.__code__) if path[0] == alias] or [()]
         for path in paths:
             self._record_unknown(f"uses {'.'.join(('gossipsim', *path))}")  # it may be a call that trains and writes
-        return tuple(map(_find_export, paths or [()]))
+        return tuple(export for path in paths for export in _list_exports(path))
 
     def _watch_variable(self, name: str, read: Callable[[], object]) -> object:
         value = read()
@@ -467,13 +467,18 @@ class _CodeReader:
             self._record_unknown("may use activation checkpointing")
 
 
-def _find_export(path: Iterable[str]) -> object:
-    """The first object on a path from our package that is no module, or else the last module."""
+def _list_exports(path: tuple[str, ...]) -> list[object]:
+    """The first object on a path from our package that is no module, or else the last module.
+
+    The empty path, as in `getattr(gs, name)`, stands for all imported subpackages.
+    """
     value: object = sys.modules["gossipsim"]
+    if not path:
+        return [part for part in vars(value).values() if isinstance(part, ModuleType) and is_built_in(part)]
     for name in path:
         if isinstance(value, ModuleType):
             value = getattr(value, name, None)
-    return value
+    return [value]
 
 
 def _list_slots(owner: object, names: set[str]) -> Iterator[str]:
