@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 
 import numpy as np
@@ -129,7 +128,7 @@ def _share_objects(first: CodeReport, second: CodeReport) -> bool:
 def _is_mutable(value: object) -> bool:
     if isinstance(value, type | ModuleType):
         return get_package(value) not in _LIBRARIES
-    return not isinstance(value, FunctionType | BuiltinFunctionType | MethodType | partial | tuple)
+    return not isinstance(value, FunctionType | BuiltinFunctionType | MethodType | tuple)
 
 
 def _iter_memory(objects: Iterable[object]) -> Iterator[tuple[int, int]]:
@@ -143,10 +142,11 @@ def _iter_memory(objects: Iterable[object]) -> Iterator[tuple[int, int]]:
 
 
 def _may_assign_variable(writer: CodeReport, reader: CodeReport) -> bool:
-    """Whether code names a global or enclosing variable of other code, in an assignment or as a text."""
-    named = set(writer.custom_names)
-    for function in _iter_functions(writer):
-        named.update(list_assigned_variables(function))
+    """Whether code names a variable that other code reads, in an assignment or as a text."""
+    assigned = {name for function in _iter_functions(writer) for name in list_assigned_variables(function)}
+    if not assigned.isdisjoint(reader.custom_names):  # as in `settings.weight`, a global variable of that module
+        return True
+    named = assigned | writer.custom_names
     return any(not named.isdisjoint(read_globals(f) | read_closure(f)) for f in _iter_functions(reader))
 
 

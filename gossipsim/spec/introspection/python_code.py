@@ -282,6 +282,8 @@ class _CodeReader:
             return self._visit_function(value)
         if isinstance(value, (*CONTAINERS, tuple)):
             return self._visit_container(value)
+        if isinstance(value, partial):  # code may name its `keywords`
+            self._owners.append(value)
         if (parts := list_call_parts(value)) is not None:
             return parts
         if isinstance(value, weakref.ref):  # recurrent layers refer to their weights in this way
@@ -333,6 +335,8 @@ class _CodeReader:
             for name in _list_slots(owner, names):
                 self._report.lookups.append(partial(getattr, owner, name, None))
                 yield getattr(owner, name, None)
+            if isinstance(owner, partial) and "keywords" in names:
+                yield owner.keywords
             attributes = get_attributes(owner)
             for name in sorted(attributes.keys() & names):
                 if isinstance(owner, type | ModuleType):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import operator
 from collections.abc import Collection, Iterable, Iterator
+from functools import partial
 from types import FunctionType, ModuleType
 
 import numpy as np
@@ -55,6 +56,10 @@ def _iter_containers(value: object) -> Iterator[Collection[object]]:
         yield from (value.keys(), value.values())
     elif isinstance(value, (*CONTAINERS, bytearray)):
         yield value
+    elif isinstance(value, partial):
+        yield from _iter_containers(value.keywords)
+    elif isinstance(value, FunctionType) and value.__kwdefaults__:
+        yield from _iter_containers(value.__kwdefaults__)
     if _may_have_changing_attributes(value):
         attributes = get_attributes(value)
         yield attributes.values()

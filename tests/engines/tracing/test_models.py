@@ -305,6 +305,24 @@ def test_a_loss_sees_a_change_in_any_kind_of_container(name, replays):
     assert_equal_runs(run, train_with_change(engine="loop"))
 
 
+def scale_loss(output, target, *, factor=1.0):
+    return factor * functional.cross_entropy(output, target)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("holder", ["keywords", "__kwdefaults__"])
+def test_a_loss_sees_a_changed_keyword_argument(holder, replays, monkeypatch):
+    def train_with_change(**options):
+        monkeypatch.setattr(scale_loss, "__kwdefaults__", {"factor": 1.0})
+        loss = partial(scale_loss) if holder == "keywords" else scale_loss
+        return train_and_change(Network(Wide, loss=loss), lambda: getattr(loss, holder).update(factor=2.0), **options)
+
+    run = train_with_change()
+    assert replays
+    assert "has changed" in describe_engine(run)
+    assert_equal_runs(run, train_with_change(engine="loop"))
+
+
 def set_new_class_attribute():
     cls = type("Settings", (), {})
     return lambda: getattr(cls, "factor", 1.0), lambda: setattr(cls, "factor", 2.0)

@@ -1,6 +1,8 @@
 """A run notices if other code of the user changes what a traced function reads."""
 
 import re
+from functools import partial
+from types import ModuleType
 
 import numpy as np
 import pytest
@@ -83,3 +85,36 @@ def test_processes_and_a_resumed_run_drop_the_traces_together():
     (resumed,) = minimize(Reweight(1, 2), name="parts", resume=True).runs
     (loop,) = minimize(Reweight(1, 2), engine="loop").runs
     assert whole.history == divided.history == resumed.history == loop.history
+
+
+def make_module_setting():
+    """A weight in a module of settings, with a function that assigns it."""
+    settings = ModuleType("settings")
+    exec("weight = 1.0\ndef set_weight(value):\n    global weight\n    weight = value", vars(settings))
+    set_weight = settings.set_weight
+    return lambda: settings.weight, lambda: set_weight(2.0)
+
+
+def make_keyword_setting():
+    read = partial(lambda weight: weight, weight=1.0)
+    return read, lambda: read.keywords.update(weight=2.0)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("make_setting", [make_module_setting, make_keyword_setting])
+def test_a_late_change_that_the_code_shows_gives_the_plain_result(make_setting):
+    read, change = make_setting()
+
+    class Doubling(Reweight):
+        def round(self, nodes, mix):
+            if nodes.step == self.first:
+                change()
+            nodes.descend()
+            nodes.X[:] = mix(nodes.X)
+
+    def weighted(x, center):
+        return torch.where(center[0, 0] == 6, read(), 1.0) * (x - center).square().sum() / 2
+
+    options = {"data": list(CENTERS), "strategy": Doubling(8), "topology": "complete", "lr": LR, "steps": 12}
+    (run,) = gs.minimize(weighted, torch.zeros(2, dtype=torch.float64), **options).runs
+    np.testing.assert_allclose(run.parameters()[0], descend([1.0] * 8 + [2.0] * 4), rtol=1e-12)
