@@ -109,18 +109,19 @@ class EngineSupervisor:
 
     def check_next_gradient(self) -> None:
         """Switches to the loop if an engine that does not call each node's model cannot continue. Collective."""
-        if (self.engine.shares_models or self.compiled is not None) and (reason := self._find_unsupported_change()):
-            self._switch_to_loop(reason)
-        self.check_loss()
+        self.check_changes()
         if self._shape_check is not None:
             engine = self.engine if self._shares_compiled_models else None
             if not self._shape_check.accepts_batches(engine) and engine is not None:
                 self._switch_to_loop(UNEQUAL_BATCHES)
 
-    def check_loss(self) -> None:
-        """Switches to the loop if a compiled loss has since got weights or smoothing, for example. Collective."""
-        if self._has_changed_loss is not None and self._has_changed_loss():
-            self._switch_to_loop("an option of the loss has changed")
+    def check_changes(self) -> None:
+        """Switches to the loop if the engine would miss a new hook, or a changed variable or loss. Collective.
+
+        Call it before gradients and before records, since the engine computes both.
+        """
+        if (self.engine.shares_models or self.compiled is not None) and (reason := self._find_unsupported_change()):
+            self._switch_to_loop(reason)
 
     def check_traces(self) -> None:
         """Raises ValueError if the run has relied on a trace that differs from its function."""
@@ -233,6 +234,8 @@ class EngineSupervisor:
     def _find_unsupported_change(self) -> str | None:
         if has_global_hooks():
             return GLOBAL_HOOKS_REASON
+        if self._has_changed_loss is not None and self._has_changed_loss():
+            return "an option of the loss has changed"
         if self._compiled_code is None:
             return None
         if (variable := self._compiled_code.find_changed_variable()) is not None:

@@ -68,7 +68,7 @@ class TrainingLoop:
         """Records step 0. A resumed run skips this."""
         self.runner.mix.catch_up()  # idle nodes may still hold an old model
         self._callbacks.on_start()
-        self._supervisor.check_loss()
+        self._supervisor.check_changes()
         self._writer.write_start()
 
     def train(self, after_round: Callable[[], bool]) -> bool:
@@ -96,7 +96,7 @@ class TrainingLoop:
                 if self.finished_step < clock.step:
                     self._finish_step()
                 else:  # the round had no step, or ended with a gradient that made its last step look like an inner one
-                    self._supervisor.check_loss()
+                    self._supervisor.check_changes()
                     self._writer.write_round_end()
                 if clock.step < clock.total and after_round():
                     return False
@@ -126,7 +126,7 @@ class TrainingLoop:
         if due.evaluation and self._trace_watch.is_watched:
             self._supervisor.check_traces()
         if due.fields or due.needs_rows:
-            self._supervisor.check_loss()
+            self._supervisor.check_changes()
             self._writer.write(due)
 
     @contextmanager

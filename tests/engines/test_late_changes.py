@@ -1,4 +1,4 @@
-"""Machine code stops computing a standard loss when other code changes one of its options."""
+"""A run leaves its machine code when other code changes an option of the loss, or a variable of the model."""
 
 from functools import partial
 
@@ -14,6 +14,14 @@ pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
 INPUTS = torch.randn(80, 6, generator=torch.Generator().manual_seed(0))
 LABELS = (INPUTS[:, 0] > 0).long()
+SCALE = 1.0
+
+
+class Scaled(nn.Sequential):
+    def forward(self, inputs):
+        return SCALE * self[2](self[1](self[0](inputs)))
+
+
 MODELS = {
     "closed": lambda: nn.Linear(6, 2),
     "fast": lambda: nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 2)),
@@ -30,9 +38,8 @@ def weigh_module():
     return loss, lambda: setattr(loss, "weight", torch.tensor([1.0, 4.0]))
 
 
-def train(model, make_loss, **options):
-    """The loss changes after step 4."""
-    loss, change = make_loss()
+def train(model, loss, change, **options):
+    """Calls `change` after step 4."""
 
     class Changing(gs.strategies.LocalThenGossip):
         def round(self, nodes, mix):
@@ -41,7 +48,12 @@ def train(model, make_loss, **options):
                 change()
 
     options = {"nodes": 4, "steps": 8, "batch_size": 8, "eval_every": 4, "jobs": 1} | options
-    return gs.train(MODELS[model], (INPUTS, LABELS), loss=loss, strategy=Changing(), **options).runs
+    return gs.train(model, (INPUTS, LABELS), loss=loss, strategy=Changing(), **options).runs
+
+
+def assert_close_runs(run, plain):
+    np.testing.assert_allclose(run.parameters(), plain.parameters(), atol=1e-5)
+    np.testing.assert_allclose(*([record["train_loss"] for record in r.history] for r in (run, plain)), rtol=1e-5)
 
 
 @pytest.mark.sampled(1)
@@ -50,16 +62,29 @@ def train(model, make_loss, **options):
     ("engine", "make_loss"), [("closed", weigh_module), ("fast", weigh_module), ("fast", smooth_partial)]
 )
 def test_parameters_and_records_equal_those_of_the_loop(engine, make_loss, options):
-    runs = train(engine, make_loss, **options)
+    runs = train(MODELS[engine], *make_loss(), **options)
     timing = (runs[0].directory / "timing.jsonl").read_text()
     assert f'"{engine}: ' in timing
     assert "an option of the loss has changed" in timing
-    for run, plain in zip(runs, train(engine, make_loss, engine="loop", **options), strict=True):
-        np.testing.assert_allclose(run.parameters(), plain.parameters(), atol=1e-5)
-        np.testing.assert_allclose(*([record["train_loss"] for record in r.history] for r in (run, plain)), rtol=1e-5)
+    for run, plain in zip(runs, train(MODELS[engine], *make_loss(), engine="loop", **options), strict=True):
+        assert_close_runs(run, plain)
+
+
+def test_the_evaluation_after_a_changed_variable_equals_that_of_the_loop(monkeypatch):
+    def double_scale():
+        global SCALE  # noqa: PLW0603  the change under test
+        SCALE = 2.0
+
+    def train_scaled(**options):
+        monkeypatch.setitem(globals(), "SCALE", 1.0)
+        return train(lambda: Scaled(*MODELS["fast"]()), None, double_scale, **options)[0]
+
+    run = train_scaled()
+    assert "the variable SCALE" in (run.directory / "timing.jsonl").read_text()
+    assert_close_runs(run, train_scaled(engine="loop"))
 
 
 @pytest.mark.slow
 def test_a_requested_engine_names_the_change():
     with pytest.raises(ValueError, match="an option of the loss has changed"):
-        train("closed", weigh_module, engine="closed", on_error="raise")
+        train(MODELS["closed"], *weigh_module(), engine="closed", on_error="raise")
