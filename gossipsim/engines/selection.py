@@ -171,7 +171,10 @@ def _choose_first(
 
 
 def _watch_loss(request: Request, plan: Plan) -> Callable[[], bool] | None:
-    """A function that tells whether a standard loss of PyTorch that the plan compiles has changed; None if none can."""
+    """A function that tells whether the task's loss has changed since it was compiled.
+
+    Returns None if the plan leaves the loss to PyTorch, or if the run has no code that could change it.
+    """
     if not request.config.has_other_effects:
         return None
     task: Any = request.task

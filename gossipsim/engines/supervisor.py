@@ -33,7 +33,7 @@ class Choice(NamedTuple):
         name: The name of the selected engine. A process without nodes runs an empty loop in its place.
         network: The compiled network, which also serves evaluations.
         code: The Python code that the network replaces.
-        has_changed_loss: Tells whether the task's loss differs by now from the one that the engine has compiled.
+        has_changed_loss: Tells whether the task's loss has changed since the engine compiled it.
     """
 
     engine: Engine

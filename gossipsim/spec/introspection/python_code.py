@@ -472,9 +472,10 @@ class _CodeReader:
 
 
 def _list_exports(path: tuple[str, ...]) -> list[object]:
-    """The first object on a path from our package that is no module, or else the last module.
+    """The objects that a dotted name in our package refers to.
 
-    The empty path, as in `getattr(gs, name)`, stands for all imported subpackages.
+    The search stops at the first class, function or other value, so `strategies.FedAvg.round` gives `FedAvg`. An empty
+    path, as in `getattr(gs, name)`, gives all imported subpackages.
     """
     value: object = sys.modules["gossipsim"]
     if not path:
