@@ -109,6 +109,8 @@ class EngineSupervisor:
 
     def check_next_gradient(self) -> None:
         """Switches to the loop if an engine that does not call each node's model cannot continue. Collective."""
+        if (self.engine.shares_models or self.compiled is not None) and has_global_hooks():
+            self._switch_to_loop(GLOBAL_HOOKS_REASON)
         self.check_changes()
         if self._shape_check is not None:
             engine = self.engine if self._shares_compiled_models else None
@@ -116,12 +118,14 @@ class EngineSupervisor:
                 self._switch_to_loop(UNEQUAL_BATCHES)
 
     def check_changes(self) -> None:
-        """Switches to the loop if the engine would miss a new hook, or a changed variable or loss. Collective.
+        """Switches to the loop if the loss or a variable has changed since it was compiled. Collective.
 
-        Call it before gradients and before records, since the engine computes both.
+        Call it before gradients and before records, since machine code computes both.
         """
-        if (self.engine.shares_models or self.compiled is not None) and (reason := self._find_unsupported_change()):
-            self._switch_to_loop(reason)
+        if self._has_changed_loss is not None and self._has_changed_loss():
+            self._switch_to_loop("an option of the loss has changed")
+        elif self._compiled_code is not None and (variable := self._compiled_code.find_changed_variable()):
+            self._switch_to_loop(f"the model reads the variable {variable}, which has changed")
 
     def check_traces(self) -> None:
         """Raises ValueError if the run has relied on a trace that differs from its function."""
@@ -230,14 +234,3 @@ class EngineSupervisor:
             self.load_node_states(
                 [pytree.tree_map_only(torch.Tensor, torch.clone, state) | {"batch": state["batch"]} for state in states]
             )
-
-    def _find_unsupported_change(self) -> str | None:
-        if has_global_hooks():
-            return GLOBAL_HOOKS_REASON
-        if self._has_changed_loss is not None and self._has_changed_loss():
-            return "an option of the loss has changed"
-        if self._compiled_code is None:
-            return None
-        if (variable := self._compiled_code.find_changed_variable()) is not None:
-            return f"the model reads the variable {variable}, which has changed"
-        return None

@@ -84,6 +84,23 @@ def test_the_evaluation_after_a_changed_variable_equals_that_of_the_loop(monkeyp
     assert_close_runs(run, train_scaled(engine="loop"))
 
 
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("engine", ["stacked", "fast"])
+def test_a_global_hook_for_one_evaluation_keeps_the_engine(engine):
+    """As when a callback counts the operations of a forward pass."""
+
+    class Probe:
+        def on_start(self, run):
+            self.handle = nn.modules.module.register_module_forward_hook(lambda *_: None)
+
+        def on_evaluation(self, run, record):
+            self.handle.remove()
+
+    options = {"nodes": 4, "steps": 4, "engine": engine, "callbacks": [Probe()], "on_error": "raise"}
+    (run,) = gs.train(MODELS["fast"], (INPUTS, LABELS), **options).runs
+    assert run.status == "complete"
+
+
 @pytest.mark.slow
 def test_a_requested_engine_names_the_change():
     with pytest.raises(ValueError, match="an option of the loss has changed"):
