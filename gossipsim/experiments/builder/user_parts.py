@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 
 import numpy as np
@@ -120,6 +121,8 @@ def _share_objects(first: CodeReport, second: CodeReport) -> bool:
     """Whether both reach an object that can change, or the same memory."""
     if any(_is_mutable(value) for key, value in first.objects.items() if key in second.objects):
         return True
+    if any(isinstance(value, partial) and id(value.keywords) in second.objects for value in first.objects.values()):
+        return True
     spans = list(_iter_memory(second.objects.values()))
     own_spans = _iter_memory(first.objects.values())
     return any(start < own_stop and own_start < stop for own_start, own_stop in own_spans for start, stop in spans)
@@ -128,7 +131,7 @@ def _share_objects(first: CodeReport, second: CodeReport) -> bool:
 def _is_mutable(value: object) -> bool:
     if isinstance(value, type | ModuleType):
         return get_package(value) not in _LIBRARIES
-    return not isinstance(value, FunctionType | BuiltinFunctionType | MethodType | tuple)
+    return not isinstance(value, FunctionType | BuiltinFunctionType | MethodType | partial | tuple)
 
 
 def _iter_memory(objects: Iterable[object]) -> Iterator[tuple[int, int]]:

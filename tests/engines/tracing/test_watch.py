@@ -118,3 +118,18 @@ def test_a_late_change_that_the_code_shows_gives_the_plain_result(make_setting):
     options = {"data": list(CENTERS), "strategy": Doubling(8), "topology": "complete", "lr": LR, "steps": 12}
     (run,) = gs.minimize(weighted, torch.zeros(2, dtype=torch.float64), **options).runs
     np.testing.assert_allclose(run.parameters()[0], descend([1.0] * 8 + [2.0] * 4), rtol=1e-12)
+
+
+def test_a_partial_that_a_strategy_only_calls_is_still_traced():
+    penalty = partial(lambda x, power: x**power, power=2)
+
+    class Measuring(Reweight):
+        def round(self, nodes, mix):
+            self.size = penalty(nodes.X).sum().item()
+            nodes.descend()
+            nodes.X[:] = mix(nodes.X)
+
+    options = {"data": list(CENTERS), "strategy": Measuring(0), "topology": "complete", "lr": LR, "steps": 6}
+    (run,) = gs.minimize(lambda x, c: penalty(x - c).sum() / 2, torch.zeros(2, dtype=torch.float64), **options).runs
+    assert "traced" in (run.directory / "timing.jsonl").read_text()
+    np.testing.assert_allclose(run.parameters()[0], descend([1.0] * 6), rtol=1e-12)
