@@ -33,7 +33,7 @@ def compute_loss(x, node):
     return (INPUTS[node] @ x[:3, None] + x[3] - TARGETS[node]).square().mean()
 
 
-def run_plain_loop(method, rounds):
+def run_plain_loop(method, rounds, outer_lr=0.7):
     """The server's model and its loss after each exchange."""
     x = torch.zeros(4, dtype=torch.float64)
     momentum = torch.zeros_like(x)
@@ -48,7 +48,7 @@ def run_plain_loop(method, rounds):
             controls = (x - Y) / (LOCAL_STEPS * LR) - corrections
         if method == "DiLoCo":
             momentum = 0.5 * momentum + (x - Y.mean(0))
-            x = x - 0.7 * (x - Y.mean(0) + 0.5 * momentum)
+            x = x - outer_lr * (x - Y.mean(0) + 0.5 * momentum)
         else:
             x = Y.mean(0)
         yield x, float(sum(compute_loss(x, node) for node in range(N))) / N
@@ -118,11 +118,12 @@ def test_options_repeat_an_evaluation_at_the_end_of_its_round(option, train):
 
 @pytest.mark.slow
 def test_best_model_is_one_of_the_server(train):
-    strategy = gs.strategies.DiLoCo(local_steps=LOCAL_STEPS, outer_lr=0.7, outer_momentum=0.5)
+    """With a small outer step, the average within a round is better than any model of the server."""
+    strategy = gs.strategies.DiLoCo(local_steps=LOCAL_STEPS, outer_lr=0.3, outer_momentum=0.5)
     (run,) = train(strategy, steps=8, keep_best=True).runs
-    x, loss = min(run_plain_loop("DiLoCo", 2), key=lambda pair: pair[1])
+    x, loss = min(run_plain_loop("DiLoCo", 2, outer_lr=0.3), key=lambda pair: pair[1])
     torch.testing.assert_close(parameters_to_vector(run.model(best=True).parameters()), x)
-    assert min(record["train_loss"] for record in run.history) < loss
+    assert min(record["train_loss"] for record in run.history) < loss - 0.01
 
 
 @pytest.mark.slow
