@@ -10,9 +10,13 @@ const variable = (name) => getComputedStyle(root).getPropertyValue(name).trim();
 // plotly.js lies compressed in the page and is unpacked once, when the first chart comes into view.
 let library;
 const plotly = () => (library ??= unpack());
+function decode(base64) {
+  const text = atob(base64), bytes = new Uint8Array(text.length);
+  for (let k = 0; k < text.length; k++) bytes[k] = text.charCodeAt(k); // far faster than Uint8Array.from
+  return bytes;
+}
 function unzip(base64) {
-  const packed = Uint8Array.from(atob(base64), (c) => c.charCodeAt(0));
-  return new Response(new Blob([packed]).stream().pipeThrough(new DecompressionStream("gzip"))).text();
+  return new Response(new Blob([decode(base64)]).stream().pipeThrough(new DecompressionStream("gzip"))).text();
 }
 async function unpack() {
   const script = document.createElement("script");

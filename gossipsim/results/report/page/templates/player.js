@@ -99,7 +99,7 @@ function player(element) {
 
   function load() {
     film = films[select.value];
-    const bytes = Uint8Array.from(atob(film.levels), (c) => c.charCodeAt(0));
+    const bytes = decode(film.levels);
     const view = new DataView(bytes.buffer);
     levels = Uint16Array.from({ length: bytes.length / 2 }, (_, k) => view.getUint16(2 * k, true));
     for (const option of colour.options) option.disabled = option.value !== "" && !(option.value in film.local);
