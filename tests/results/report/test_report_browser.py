@@ -31,6 +31,8 @@ CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shuti
 SWITCHES = ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"]
 SWITCHES += ["--disable-component-update", "--disable-sync"]
 EXPLORER = "#section-0 .explorer"
+# A new browser needs seconds of processor time for its first chart, and other tests can take nine tenths of that time.
+PATIENCE_MS = 300_000
 
 sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium")]
@@ -68,6 +70,12 @@ def browser() -> Iterator[Any]:
         chromium.close()
 
 
+def create_context(browser: Any, **options: Any) -> Any:
+    context = browser.new_context(**options)
+    context.set_default_timeout(PATIENCE_MS)
+    return context
+
+
 @pytest.fixture(scope="module")
 def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     statuses = {
@@ -81,8 +89,7 @@ def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def opened(browser: Any, file: Path) -> Iterator[tuple[Any, list[str], list[str]]]:
     """The page with what it asked of the network and what it complained of."""
-    context = browser.new_context(viewport={"width": 1200, "height": 900}, color_scheme="light")
-    context.set_default_timeout(20_000)
+    context = create_context(browser, viewport={"width": 1200, "height": 900}, color_scheme="light")
     context.route(lambda url: not url.startswith(("file:", "data:", "blob:")), lambda route: route.abort())
     tab = context.new_page()
     requests: list[str] = []
@@ -244,12 +251,18 @@ def test_the_slider_moves_the_nodes(tab: Any) -> None:
 
 
 def test_player_plays_and_pauses(tab: Any) -> None:
-    play = tab.locator("#player .play")
-    play.click()
-    tab.locator("#player .play[aria-label=pause]").wait_for()
-    tab.wait_for_timeout(400)
-    play.click()
-    place = int(tab.locator("#player .frame").input_value())
+    # The page clicks itself, since the film could end between two commands to a busy browser.
+    label, place = tab.locator("#player .play").evaluate(
+        """async (play) => {
+          const slider = document.querySelector("#player .frame");
+          play.click();
+          for (let frame = 0; frame < 100 && slider.value === "0"; frame++) await new Promise(requestAnimationFrame);
+          const label = play.ariaLabel;
+          play.click();
+          return [label, Number(slider.value)];
+        }"""
+    )
+    assert label == "pause"
     assert place > 0
     tab.wait_for_timeout(200)
     assert int(tab.locator("#player .frame").input_value()) == place
@@ -298,7 +311,7 @@ def test_labels_sort_by_their_numbers(labels: list[str], opened: tuple[Any, list
 
 
 def test_page_scrolls_only_vertically_on_a_phone(browser: Any, file: Path) -> None:
-    context = browser.new_context(viewport={"width": 390, "height": 800}, has_touch=True, is_mobile=True)
+    context = create_context(browser, viewport={"width": 390, "height": 800}, has_touch=True, is_mobile=True)
     tab = context.new_page()
     tab.goto(file.as_uri())
     tab.locator(f"{EXPLORER} .scatterlayer .trace").first.wait_for()
@@ -309,7 +322,7 @@ def test_page_scrolls_only_vertically_on_a_phone(browser: Any, file: Path) -> No
 
 
 def test_printed_page_is_white_and_expanded(browser: Any, file: Path) -> None:
-    context = browser.new_context(color_scheme="dark")
+    context = create_context(browser, color_scheme="dark")
     tab = context.new_page()
     tab.goto(file.as_uri())
     tab.locator(f"{EXPLORER} .scatterlayer .trace").first.wait_for()
@@ -346,7 +359,7 @@ def test_printed_page_has_every_column(tab: Any, tmp_path: Path) -> None:
 def test_script_in_a_name_does_not_run(browser: Any, tmp_path: Path) -> None:
     name = "</script><img src=x onerror=alert(1)><b>%{x}"
     file = write_page(tmp_path / "exp_0001", models=(name,), optimizers=(name,), cells={name: {"a.b": name}}, name=name)
-    tab = browser.new_page()
+    tab = create_context(browser).new_page()
     problems: list[str] = []
     tab.on("dialog", lambda dialog: (problems.append(dialog.message), dialog.dismiss()))
     tab.on("pageerror", lambda error: problems.append(str(error)))
@@ -355,7 +368,7 @@ def test_script_in_a_name_does_not_run(browser: Any, tmp_path: Path) -> None:
     assert problems == []
     assert tab.locator("h1").inner_text() == name
     assert tab.locator("img").count() == 0
-    tab.close()
+    tab.context.close()
 
 
 def run_shown_call(tab: Any) -> Any:
@@ -423,7 +436,7 @@ def lone_report(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def dark_tab(browser: Any, lone_report: Path) -> Iterator[Any]:
-    context = browser.new_context(viewport={"width": 1200, "height": 900}, color_scheme="dark")
+    context = create_context(browser, viewport={"width": 1200, "height": 900}, color_scheme="dark")
     tab = context.new_page()
     tab.goto(lone_report.as_uri())
     tab.evaluate("document.querySelectorAll('details').forEach((one) => { one.open = true; })")
@@ -478,7 +491,7 @@ def test_each_figure_of_a_lone_report_is_saved_on_white(dark_tab: Any) -> None:
 
 
 def test_a_phone_shows_the_first_table_and_the_values_of_a_point_whole(browser: Any, file: Path) -> None:
-    context = browser.new_context(viewport={"width": 390, "height": 700})
+    context = create_context(browser, viewport={"width": 390, "height": 700})
     tab = context.new_page()
     tab.goto(file.as_uri())
     assert tab.locator(".comparison .scroll").evaluate("(one) => one.scrollWidth <= one.clientWidth")
@@ -502,11 +515,10 @@ def test_a_phone_shows_the_first_table_and_the_values_of_a_point_whole(browser: 
 def test_the_toolbar_shows_while_it_has_the_focus(tab: Any) -> None:
     tab.mouse.move(0, 0)
     tab.locator(f"{EXPLORER} .modebar-btn").first.focus()
-    tab.wait_for_timeout(500)
-    styles = tab.locator(f"{EXPLORER} :is(.modebar, .modebar-group)").evaluate_all(
-        "(all) => all.map((one) => getComputedStyle(one).opacity)"
-    )
-    assert set(styles) == {"1"}
+    parts = tab.locator(f"{EXPLORER} :is(.modebar, .modebar-group)").all()
+    assert parts
+    for part in parts:
+        sync_api.expect(part).to_have_css("opacity", "1", timeout=PATIENCE_MS)
 
 
 def test_bytes_have_units_and_a_chosen_scale_stays(tab: Any) -> None:
@@ -545,7 +557,7 @@ def test_the_command_of_the_page_repeats_the_experiment_elsewhere(
     (page,) = author.rglob("report.html")
     assert "private author" not in page.read_text()
 
-    tab = browser.new_page()
+    tab = create_context(browser).new_page()
     tab.goto(page.as_uri())
     tab.evaluate("document.querySelectorAll('details').forEach((one) => { one.open = true; })")
     assert "trainer.params.steps = 2" in tab.locator("#settings").inner_text()
@@ -554,7 +566,7 @@ def test_the_command_of_the_page_repeats_the_experiment_elsewhere(
             tab.locator("#reproduce button", has_text=f"Save {name}").click()
         download.value.save_as(reader / download.value.suggested_filename)
     commands = tab.locator("#reproduce pre").first.inner_text()
-    tab.close()
+    tab.context.close()
     subprocess.run(["bash", "-ec", commands], check=True, cwd=reader, env=environment)
     (repeated,) = reader.rglob("report.html")
     first, second = ({run.summary["params_sha256"] for run in load(each.parent).runs} for each in (page, repeated))

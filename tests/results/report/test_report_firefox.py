@@ -16,7 +16,7 @@ from tests.results import fake_experiment
 
 FIREFOX = shutil.which("firefox-esr") or shutil.which("firefox")
 PREFERENCES = {"marionette.port": 0, "network.dns.disabled": True, "network.proxy.type": 0}
-SECONDS = 60
+SECONDS = 300  # other tests can take nine tenths of the processor time
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(FIREFOX is None, reason="there is no Firefox")]
 
@@ -52,7 +52,7 @@ def send(tmp_path: Path) -> Iterator[Callable[..., Any]]:
             address = "127.0.0.1", wait_for_port(tmp_path)
             with socket.create_connection(address, SECONDS) as connection, connection.makefile("rb") as stream:
                 receive()
-                call("WebDriver:NewSession", timeouts={"implicit": 20_000})
+                call("WebDriver:NewSession", timeouts={"implicit": 1000 * SECONDS})
                 yield call
         finally:
             firefox.terminate()
