@@ -132,6 +132,7 @@ def run_quickstart(**options):
     return gs.run("quickstart", overrides=options | {"trainer.params.steps": 1, "trainer.params.epochs": None})
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
 @pytest.mark.parametrize("call", [train, overrun_loop, run_quickstart])

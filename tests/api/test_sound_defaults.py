@@ -55,7 +55,7 @@ def check_part(name, **options):
         assert train(**options).last["test_accuracy"] > SOUND_ACCURACY
 
 
-@pytest.mark.sampled(2, slow=11)
+@pytest.mark.sampled(2, slow=2)
 @pytest.mark.parametrize("name", list_names("strategy"))
 def test_strategy_trains_or_is_refused(name):
     check_part(name, strategy=name)

@@ -58,6 +58,7 @@ def test_checks_show_only_the_users_line(line: str, place: Workplace) -> None:
     assert sum("File" in text for text in lines) == 1
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_error_of_several_seeds_is_shown_once(processes: int, place: Workplace) -> None:

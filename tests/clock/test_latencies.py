@@ -101,7 +101,7 @@ def test_transport_clock_and_plan_count_the_same_latencies(name, params, waited)
     assert planned in (None, simulated)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     "settings",
     [{"compression": spec("TopK", fraction=0.5)}, LAYERS | {"trainer": FULL_BATCHES | {"personal": ["*bias"]}}],

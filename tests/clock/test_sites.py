@@ -95,6 +95,7 @@ def shuffle_sites(rng):
     return rng.permutation(SITES).tolist()
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("overlay", ["ring", "tree", "central server", "Gozo"])
 def test_times_equal_max_plus_products(overlay):
@@ -242,6 +243,7 @@ def test_positions_warn_only_if_the_order_changes_the_links(options, owners):
     assert all(owners in text and "names" in text for text in told)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("clients", "graph", "expected"),

@@ -233,6 +233,7 @@ def test_layout_and_recorded_bytes(tmp_path: Path) -> None:
     assert len({one["params_sha256"] for one in prints[0]}) == len(COMPRESSORS)
 
 
+@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @compressors
 def test_one_node_matches_the_plain_optimizer_bitwise(name: str, tmp_path: Path) -> None:

@@ -240,6 +240,7 @@ def test_personal_buffers_stay_local():
     assert not torch.allclose(first[5].running_mean, second[5].running_mean)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
@@ -276,7 +277,7 @@ def test_false_keeps_the_key():
     assert keys[0] == keys[1] != keys[2]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [

@@ -160,7 +160,7 @@ def test_table_has_every_built_in_optimizer():
     }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=3)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_recorded_gradients_are_those_of_a_plain_loop(name):
     model, passes = train_plainly(name)

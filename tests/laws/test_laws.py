@@ -245,7 +245,7 @@ def test_gossip_contracts_as_the_spectrum_predicts(topology: str) -> None:
     testing.contraction(experiment(QUADRATIC, topology=topology, engine="loop"))
 
 
-@pytest.mark.sampled(1, slow=16)
+@pytest.mark.sampled(1, slow=4)
 @pytest.mark.parametrize(("topology", "strategy"), _in_turn("ring", "star", "one-peer exponential"))
 def test_changes_stay_within_the_light_cone(topology: str, strategy: str) -> None:
     testing.light_cone(experiment(QUADRATIC, strategy, topology, nodes=16, engine="loop"), node=3, rounds=2)

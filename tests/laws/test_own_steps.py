@@ -17,7 +17,7 @@ def test_strategy_obeys_all_laws(strategy):
     testing.check(config)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("strategy", OWN_STEPS)
 def test_traffic_matches_the_claims(strategy):
     """On this ring OPAPC exchanges three times per round."""

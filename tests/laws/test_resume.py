@@ -39,7 +39,7 @@ def _on_its_graph(strategy: str) -> str:
     return "star" if strategy in TREES else "Erdos-Renyi"
 
 
-@pytest.mark.sampled(1, slow=10)
+@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_every_strategy_resumes(strategy: str) -> None:
     assert testing.resume(experiment(QUADRATIC, strategy, _on_its_graph(strategy), nodes=5, engine="loop")) in (2, 3)
@@ -52,9 +52,7 @@ def test_strategies_resume_with_dropout(strategy: str) -> None:
     assert testing.resume(experiment(CNN, strategy, _on_its_graph(strategy), nodes=5)) in (2, 3)
 
 
-@pytest.mark.sampled(
-    0, expensive=["FW, nuclear ball by Lanczos", "SFW, nuclear ball, Nesterov", "backtracking, blended pairwise"]
-)
+@pytest.mark.sampled(0, slow=4)
 @pytest.mark.parametrize("learner", LEARNERS | OPTIMIZERS | CLOSURES)
 def test_every_optimizer_resumes(learner: str) -> None:
     assert testing.resume(experiment(learner, nodes=4)) == 3

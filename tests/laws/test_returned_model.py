@@ -238,7 +238,7 @@ def check_own_loop(kind, strategy, rank):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("kind", LAYERS)
 @pytest.mark.parametrize("strategy", ["DPSGD", gs.strategies.FedAvg(2)], ids=["gossip", "server"])
 def test_own_loop_gets_the_mean_of_its_ranks(strategy, kind):

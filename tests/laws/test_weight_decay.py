@@ -94,7 +94,7 @@ def build_parts(strategy, optimizer="torch.optim.SGD", model=None, nodes=3, opti
     )
 
 
-@pytest.mark.sampled(1, expensive=["fast"])
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("settings", "options"),
     [

@@ -95,7 +95,7 @@ def test_empty_row_of_weights_gives_zeros(is_compiled, monkeypatch):
     assert torch.equal(mix.by(sp.csr_array(M), X), expected)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("optimizer", "dtype", "expected"),
     [("FrankWolfe", "float32", True), ("FrankWolfe", "float64", False), ("StochasticFrankWolfe", "float32", False)],

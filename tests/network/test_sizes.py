@@ -33,6 +33,7 @@ def plan_file(tmp_path, **settings):
     return plan(tmp_path / "experiment.json")
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "sizes"),

@@ -87,7 +87,7 @@ def width_and_height(png):
     return int.from_bytes(content[16:20], "big"), int.from_bytes(content[20:24], "big")
 
 
-@pytest.mark.sampled(1, expensive=["arguments3-True", "arguments9-True"])
+@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize(
     ("arguments", "wide"),
     [

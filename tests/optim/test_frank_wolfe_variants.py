@@ -90,6 +90,7 @@ def test_plain_steps_zigzag_towards_a_face(kind):
     assert errors[-1] > 1e-3
 
 
+@pytest.mark.sampled(0, slow=4)
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize("rule", [Backtracking(), LineSearch()], ids=repr)

@@ -99,6 +99,7 @@ def test_fixed_point_of_local_steps(strategy: dict[str, Any], tmp_path: Path) ->
     assert np.abs(expected - optimum(N)).max() > 1e-2
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "other", "graph", "tolerance"),

@@ -80,7 +80,7 @@ def play(folder: Path, steps: int, links: dict[str, Any] | None = None, **params
     return run
 
 
-@pytest.mark.sampled(1, expensive=["in turn-62", "delayed-62"])
+@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize("steps", [9, 62])
 @pytest.mark.parametrize(
     ("params", "expected"),
@@ -178,6 +178,7 @@ def test_streaming_diloco_rejects_invalid_parameters(params: dict[str, Any], mes
         StreamingDiLoCo(**params)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["StreamingDiLoCo", "DiLoCo", "FedAvg", "LocalThenGossip", "CHOCO", "ClippedGossip", "RobustGossip"]

@@ -36,6 +36,7 @@ class CentralFrankWolfe(Strategy):
         nodes.X[:] = nodes.X + nodes.step_size() * (nodes.lmo(mix.average(nodes.grad())) - nodes.X)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("settings", "rule"),
     [

@@ -113,6 +113,7 @@ def test_exception_on_a_blown_up_model_is_divergence(part, value, processes):
         assert run.history[-1]["val_loss"] is None
 
 
+@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
 def test_exception_on_a_sound_model_is_a_failure(part):
@@ -134,7 +135,7 @@ def strict_square(x):
     return -torch.distributions.Normal(x, 1.0).log_prob(torch.zeros(2)).sum()
 
 
-@pytest.mark.sampled(0, expensive=["shared memory", "gloo"])
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 def test_sweep_continues_after_a_function_refuses_nan(processes):
     rates = gs.sweep(1e9, 0.5)

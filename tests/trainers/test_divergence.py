@@ -65,7 +65,7 @@ def run_of(
     return run
 
 
-@pytest.mark.sampled(0, expensive=["2-loop", "2-stacked"])
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["loop", "stacked", "closed"])
 @pytest.mark.parametrize("processes", [1, 2])
@@ -105,7 +105,7 @@ FACTORISING = [
 ]
 
 
-@pytest.mark.sampled(0, expensive=["loop-2-FrankWolfe", "loop-2-ProjectedSGD"])
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", FACTORISING, ids=["FrankWolfe", "ProjectedSGD"])
 @pytest.mark.parametrize(("engine", "processes"), [("loop", 1), ("stacked", 1), ("loop", 2)])
@@ -126,6 +126,7 @@ def test_changing_rows_during_an_exchange_fails_the_run(tmp_path: Path) -> None:
     assert "did not preserve the mean" in str(run.error)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_damaged_message_is_detected(tmp_path: Path, processes: int, monkeypatch: pytest.MonkeyPatch) -> None:

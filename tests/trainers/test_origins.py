@@ -59,7 +59,7 @@ def scenes():
     ORIGIN_DEBUGGER.reset(token)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking", "AllReduce"])
 @pytest.mark.parametrize("engine", ["loop", "stacked"])
 @pytest.mark.parametrize(("value", "kind"), [(0.0, "gradient"), (-1000.0, "loss")])
@@ -69,6 +69,7 @@ def test_origin_is_named_instead_of_a_neighbor(value, kind, engine, strategy, ca
     assert read_origin(capsys) == (BAD, 1, kind)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("uses_gloo", [False, True])
 def test_origin_does_not_depend_on_the_processes(uses_gloo, capsys, monkeypatch):

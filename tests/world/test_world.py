@@ -49,7 +49,7 @@ def test_blocks_are_contiguous_even_and_complete(items: int, size: int) -> None:
     assert max(lengths) - min(lengths) <= 1
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("processes", PROCESSES)
 def test_a_sum_runs_in_node_order_wherever_the_nodes_live(processes: int) -> None:
@@ -66,7 +66,7 @@ def test_a_sum_runs_in_node_order_wherever_the_nodes_live(processes: int) -> Non
     assert on_ranks(processes, work) == [[_digest(expected), _digest(expected / NODES)]] * processes
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("processes", PROCESSES)
 def test_collectives_move_records_rows_and_text(processes: int) -> None:
@@ -101,7 +101,7 @@ def test_scatter_and_gather_are_inverse() -> None:
     assert on_ranks(2, work) == [[True, _digest(X)], [True, None]]
 
 
-@pytest.mark.sampled(0, expensive=["shared-8", "gloo-8"])
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("processes", [2, 3, 8])

@@ -95,7 +95,7 @@ def detail(request, monkeypatch):
     return request.param
 
 
-@pytest.mark.sampled(1, slow=37)
+@pytest.mark.sampled(1, slow=9)
 @pytest.mark.parametrize("strategy", subjects.STRATEGIES | subjects.OWN_STEPS)
 def test_rehearsal_has_the_costs_of_training(strategy, detail):
     document = classify(strategy)
@@ -104,7 +104,7 @@ def test_rehearsal_has_the_costs_of_training(strategy, detail):
     check_against_training(document)
 
 
-@pytest.mark.sampled(1, expensive=["random participation", "AD-PSGD", "Teleportation"])
+@pytest.mark.sampled(1, slow=13)
 @pytest.mark.parametrize("strategy", subjects.STRATEGIES | subjects.OWN_STEPS)
 def test_seed_does_not_get_the_costs_of_another(strategy):
     document = classify(strategy) | {"seeds": [0, 1]}
@@ -122,6 +122,7 @@ def normalized_network():
     return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.BatchNorm1d(64), torch.nn.Linear(64, 10))
 
 
+@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", ["churn", "compression", "personal", "local epochs"])
 def test_rehearsal_has_the_settings_of_the_run(setting, detail):

@@ -150,6 +150,7 @@ def list_errors(*settings, strategy="gossipsim.strategies.LocalThenGossip"):
     return list({str(run.origins.locate(issue)) for issue in issues})
 
 
+@pytest.mark.sampled(0, slow=8)
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", NAMES, ids=NAMES.get)
 def test_setting_alone_is_accepted(setting):

@@ -49,7 +49,7 @@ def check(place: Workplace, content: Config, processes: int, kind: str, message:
     return error
 
 
-@pytest.mark.sampled(0, expensive=["2-None-1", "4-3-3"])
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("processes", "node", "rank"), [(1, None, 0), (2, None, 1), (4, 3, 3)])
 def test_strategy_error_fails_the_run(processes: int, node: int | None, rank: int, place: Workplace) -> None:

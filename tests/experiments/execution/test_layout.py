@@ -25,7 +25,7 @@ def choose(content: Any, processes: str | None = None, jobs: str | None = None) 
     return layout.choose_layout(plan(content).runs, Options(content, **parse_layout(processes, jobs)))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("sections", "jobs", "text"),
     [

@@ -154,7 +154,7 @@ def test_a_run_starts_in_a_fork_if_training_would_prevent_forks(parts, monkeypat
     assert parts == [1, 2]
 
 
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",

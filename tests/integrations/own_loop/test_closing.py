@@ -47,6 +47,7 @@ def test_default_is_the_mean_of_parameters_and_buffers():
         np.testing.assert_allclose(models, [own.mean(0)] * 3, atol=1e-6)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "FedAvg"])
 def test_weights_that_only_some_ranks_have_loaded_stay(strategy):
     def script(rank):

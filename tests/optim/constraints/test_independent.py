@@ -138,6 +138,7 @@ def tensor(values: np.ndarray, shape: tuple[int, ...]) -> torch.Tensor:
     return torch.from_numpy(values[: math.prod(shape)].copy()).view(shape)
 
 
+@pytest.mark.sampled(0, slow=3)
 @pytest.mark.slow
 @pytest.mark.parametrize("case", POLYTOPES.values(), ids=POLYTOPES)
 def test_polytopes_match_independent_solvers(case):
@@ -299,7 +300,7 @@ CURVED = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize("case", CURVED.values(), ids=CURVED)
 def test_curved_sets_match_independent_solvers(case):
     assert not case.constraint.polytope

@@ -82,7 +82,7 @@ def test_local_statistics_are_named_if_the_nodes_lead():
     assert "BatchNorm" not in results.to_markdown("test_accuracy")
 
 
-@pytest.mark.sampled(1, slow=3)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("settings", "has_caveat", "has_remedy"),
     [

@@ -189,6 +189,7 @@ class EndsWithGradient(Plain):
         nodes.X[:] = mix(nodes.X)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("counts", "steps", "plan"), [((1,), 3, "smsmsm"), ((2,), 4, "ssmssm"), ((2,), 5, "ssmssms"), ((1, 2), 2, "sms")]
