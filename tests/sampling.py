@@ -7,6 +7,7 @@ With `sampled(3)`, the same three cases are always fast. The slow suite runs:
     sampled(3, slow=1)                 one other case, which the commit chooses, so all get their turn over time
     sampled(3, expensive=["x", "y*"])  one of the cases whose IDs match, which the commit chooses, and all others
 
+A case with the mark `exhaustive` gets no turn. It repeats what the other cases cover, and is too long for a commit.
 Every test function keeps at least one case, and those of `MAIN_JOB` keep all. The collection fails otherwise.
 `--all-cases` runs everything, and `--part` divides that among machines.
 """
@@ -76,7 +77,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[Case]) -> N
             tests[item.nodeid.partition("[")[0]].append(item)
     omitted: set[Case] = set()
     for name, cases in tests.items():
-        waiting = _divide_cases(name, cases)
+        exhaustive = [case for case in cases if case.get_closest_marker("exhaustive")]
+        waiting = exhaustive + _divide_cases(name, [case for case in cases if case not in exhaustive])
         _check_coverage(name, cases, waiting)
         omitted.update(waiting)
     if config.getoption("all_cases"):

@@ -64,6 +64,12 @@ def test_expensive_cases_take_turns_and_cheap_ones_all_run(tmp_path: Path) -> No
     assert collect(tmp_path, "--all-cases") == ALL_CASES
 
 
+def test_exhaustive_case_runs_only_with_all_cases(tmp_path: Path) -> None:
+    (tmp_path / "test_sweep.py").write_text(SWEEP.replace(", slow=6", "").replace("mark.slow", "mark.exhaustive"))
+    assert collect(tmp_path) == {case for case in ALL_CASES if not case.endswith("c")}
+    assert collect(tmp_path, "--all-cases") == ALL_CASES
+
+
 def test_function_without_a_case_fails_the_collection(tmp_path: Path) -> None:
     (tmp_path / "test_sweep.py").write_text(SWEEP.replace("2, slow=6", "0, slow=0"))
     outcome = run_pytest(tmp_path)

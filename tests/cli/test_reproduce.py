@@ -199,7 +199,9 @@ def test_page_and_readme_agree_with_the_stored_findings() -> None:
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:variant=.away. does not converge linearly")  # a setting of FrankWolfe.jl
 @pytest.mark.sampled(0, slow=1)
-@pytest.mark.parametrize(("first", "stride"), [(0, 1), *((first, 8) for first in range(8))])
+@pytest.mark.parametrize(
+    ("first", "stride"), [pytest.param(0, 1, marks=pytest.mark.exhaustive), *((first, 8) for first in range(8))]
+)
 def test_papers_reproduce_within_three_minutes(place: Workplace, first: int, stride: int) -> None:
     """With the verdicts that the documentation has, for all papers or for every eighth.
 
