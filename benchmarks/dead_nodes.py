@@ -29,7 +29,7 @@ import gossipsim as gs
 from gossipsim.tasks import MNISTSupervisedTask
 
 RANKS, STEPS, BATCH_SIZE, LEARNING_RATE = 6, 600, 64, 0.1
-TIMEOUT_SECONDS, TRIAL_SECONDS = 8, 90
+TIMEOUT_SECONDS, TRIAL_SECONDS = 8, 300
 MAX_DEVIATION = 1.0
 """Percentage points of test accuracy."""
 

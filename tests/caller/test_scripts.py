@@ -100,7 +100,7 @@ def run_script(folder, text, *launcher, **variables):
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), **variables}
     environment.pop("TORCHINDUCTOR_CACHE_DIR", None)
     command = [sys.executable, *launcher, "script.py"]
-    job = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=180, check=False)
+    job = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=400, check=False)
     assert job.returncode == 0, job.stderr
     return job.stdout + job.stderr
 

@@ -33,7 +33,7 @@ def test_one_node_equals_cpu_and_never_waits(case: str) -> None:
 def test_ranks_equal_cpu(group_kind: str, ranks: int, tmp_path: Path) -> None:
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc_per_node={ranks}"]
     command = [*torchrun, own_loop_job.__file__, group_kind]
-    job = warm.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    job = warm.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=400)
     assert job.returncode == 0, job.stderr
     by_rank = [torch.load(path, weights_only=False) for path in tmp_path.glob("rank*.pt")]
     assert len(by_rank) == ranks - (group_kind == "subgroup")

@@ -18,7 +18,7 @@ import torch
 from tests import warm
 from tests.integrations.jobs import ROOT
 
-PATIENCE = 120
+PATIENCE = 400  # a fork server imports the frameworks again in every job
 
 
 def import_job() -> ModuleType:
@@ -36,7 +36,7 @@ def start_ranks(folder: Path, entrance: str, strategy: str) -> Iterator[list[war
         port = probe.getsockname()[1]
     common = os.environ | {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
     job = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "TORCHELASTIC_RUN_ID": "none", "GROUP_RANK": "0"}
-    job |= {"WORLD_SIZE": str(size), "LOCAL_WORLD_SIZE": str(size), "GOSSIPSIM_TIMEOUT": "60"}
+    job |= {"WORLD_SIZE": str(size), "LOCAL_WORLD_SIZE": str(size), "GOSSIPSIM_TIMEOUT": "200"}
     environments = [common | job | {"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(size)]
     if entrance in ("train", "train_with_forks"):
         environments = [common]

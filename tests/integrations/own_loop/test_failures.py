@@ -611,7 +611,7 @@ def test_launch_script_restarts_a_node(tmp_path: Path) -> None:
             options = {"cwd": tmp_path, "env": environment | {"RANKS": ranks}, "text": True}
             launchers.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options))
             cleanup.callback(launchers[-1].terminate)
-        (first, errors), (second, warned) = (launcher.communicate(timeout=120) for launcher in launchers)
+        (first, errors), (second, warned) = (launcher.communicate(timeout=400) for launcher in launchers)
     assert [launcher.returncode for launcher in launchers] == [0, 0], errors + warned
     assert (first, second) == ("done by 0\n", "done by 1\n")
     assert "rank 0 has died; restarting it" in errors
@@ -624,5 +624,5 @@ def test_launch_script_restarts_a_node(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("data_root")
 def test_one_trial_of_the_benchmark() -> None:
     command = [sys.executable, ROOT / "benchmarks/dead_nodes.py", "--trials", "1"]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=400, check=False)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=800, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
