@@ -32,7 +32,8 @@ def read_command(file, pattern):
     return re.search(rf"^[# ]*({pattern}[^#\n]*)", (ROOT / file).read_text(), re.MULTILINE)[1].strip()
 
 
-MULTIHOST = read_command("docs/clusters.md", "HEAD=")
+DOCUMENTED_MULTIHOST = read_command("docs/clusters.md", "HEAD=")
+MULTIHOST = DOCUMENTED_MULTIHOST.replace("PROCESSES=4", "PROCESSES=2")  # each process takes seconds to import torch
 
 
 @pytest.fixture
@@ -67,12 +68,12 @@ def kill_when(condition, machines):
 
 def test_debian_machines_without_dns_wait_for_a_late_head(machines):
     head, other = machines
-    assert read_command("launch/multihost.sh", "HEAD=") == MULTIHOST
+    assert read_command("launch/multihost.sh", "HEAD=") == DOCUMENTED_MULTIHOST
     other.start(MULTIHOST)
     wait_until(lambda: "waiting up to 30 minutes for the head 10.0.0.1:29500" in other.output, [other])
     head.start(MULTIHOST)
     wait_for_success(machines)
-    assert "8 nodes on 8 processes (shared memory and gloo, cpu)" in head.output
+    assert "8 nodes on 4 processes (shared memory and gloo, cpu)" in head.output
     assert "rank 0 is on zeta (10.0.0.1)" in head.output
     assert "warning" not in head.output + other.output
     assert_bits_of_one_process(head)
@@ -82,7 +83,7 @@ def name_the_head(machines):
     other, head = machines  # the head has the higher address
     head.rename("omega", known=[other])
     other.rename(other.name, known=[head])
-    start_on_all(machines, MULTIHOST.replace("10.0.0.1", "omega"))
+    start_on_all(machines, DOCUMENTED_MULTIHOST.replace("10.0.0.1", "omega"))
     wait_for_success(machines)
     assert_bits_of_one_process(head)
 
@@ -113,7 +114,7 @@ def restart_with_new_names(machines):
 
 def move_the_head(machines):
     first, second = machines
-    command = MULTIHOST.replace("PROCESSES=4", "PROCESSES=1") + " --no-plots"
+    command = MULTIHOST.replace("PROCESSES=2", "PROCESSES=1") + " --no-plots"
     start_on_all(machines, command)
     kill_when(lambda: any(first.folder.glob("workflow/**/checkpoint/step_*.json")), machines)
     command = command.replace(first.address, second.address)

@@ -141,7 +141,7 @@ def list_cases() -> dict[str, Case]:
 
 
 CASES = list_cases()
-PARTS = 5
+PARTS = 16
 
 
 def make_config(case: Case, steps: int) -> dict[str, Any]:

@@ -16,6 +16,7 @@ import time
 import traceback
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -51,7 +52,8 @@ def run_trial(seed: int, folder: Path) -> None:
     number, strategy, entrance = CASES[seed % len(CASES)]
     undisturbed = folder / f"{entrance}_{strategy}"
     if not (undisturbed / "result.pt").exists():
-        finish_job(undisturbed, entrance, strategy)
+        with mock.patch.dict(os.environ, JOB_START_METHOD="fork"):  # saves the imports of a fork server
+            finish_job(undisturbed, entrance, strategy)
     job = folder / f"trial_{seed}"
     preempt_job(job, entrance, strategy, number, random.Random(seed))
     assert not (job / "result.pt").exists(), "the signal has not stopped the job"

@@ -115,12 +115,12 @@ def test_every_optimizer_with_a_third_of_the_strategies(position: int, optimizer
 
 @pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
-@pytest.mark.parametrize(("half", "learner"), list(enumerate([CNN, FRANK_WOLFE])))
-def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(half: int, learner: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("part", "learner"), list(enumerate(3 * [CNN, FRANK_WOLFE])))
+def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(part: int, learner: str, tmp_path: Path) -> None:
     """The same bytes on 1 and 3 processes, which share the nodes unevenly, and on the 8 ranks of a torchrun job."""
     config = _matrix(learner, "ring")
     config["trainer"]["params"]["eval_every"] = None  # evaluations take most of the time, and two remain
-    config["grid"]["strategy"] = config["grid"]["strategy"][half::2]  # the test on 2 processes has all pairs
+    config["grid"]["strategy"] = config["grid"]["strategy"][part::6]  # the test on 2 processes has all pairs
     reference = check_layout(config, 3, tmp_path)
     (tmp_path / "config.json").write_text(json.dumps(config))
     command = [

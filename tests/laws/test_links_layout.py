@@ -97,9 +97,12 @@ def test_layout_of_every_model_of_links(tmp_path: Path) -> None:
     assert len({one["params_sha256"] for one in reference.values()}) == len(reference)  # no two models are the same
 
 
-@pytest.mark.slow
-def test_layout_of_every_model_of_links_on_more_processes(tmp_path: Path) -> None:
-    _check_layout(_matrix(tmp_path, 8), tmp_path, 3, 8)
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize("part", range(3))
+def test_layout_of_every_model_of_links_on_more_processes(part: int, tmp_path: Path) -> None:
+    config = _matrix(tmp_path, 8)
+    config["grid"]["network.links"] = config["grid"]["network.links"][part::3]
+    _check_layout(config, tmp_path, 3, 8)
 
 
 @pytest.mark.slow

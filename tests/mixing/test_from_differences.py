@@ -113,9 +113,9 @@ def test_only_frank_wolfe_in_float32_averages_from_differences(optimizer, dtype,
     ("strategy", "params"),
     [("DeFW", {"exchanges": 2}), ("DIGing", {}), ("DstoFW", {}), ("KGT", {"local_steps": 2}), ("LocalAndGossip", {})],
 )
-def test_laws_hold(strategy, params):
-    for law in (testing.layout, testing.resume, testing.traffic):
-        law(configure(strategy, **params))
+@pytest.mark.parametrize("law", [testing.layout, testing.resume, testing.traffic])
+def test_laws_hold(law, strategy, params):
+    law(configure(strategy, **params))
 
 
 @pytest.mark.slow

@@ -26,13 +26,15 @@ def fingerprints(config: dict[str, Any], processes: int, workflow: Path) -> list
 @pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("learner", [FRANK_WOLFE, CNN])
-def test_surplus_ranks_do_not_change_results_of_any_strategy(learner: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("part", range(3))
+def test_surplus_ranks_do_not_change_results_of_any_strategy(part: int, learner: str, tmp_path: Path) -> None:
     """One node on three ranks, which the last cell has use for: the bytes of one process."""
     config = experiment(learner, topology="star", steps=4)
     strategies = list(STRATEGIES.values())
+    chosen = strategies[part::3]
     config["zip"] = {
-        "strategy": [*strategies, *strategies[:2]],
-        "network.nodes": [*[1] * len(strategies), 2, 3],
+        "strategy": [*chosen, *strategies[:2]],
+        "network.nodes": [*[1] * len(chosen), 2, 3],
     }
     assert fingerprints(config, 3, tmp_path / "3") == fingerprints(config, 1, tmp_path / "1")
 

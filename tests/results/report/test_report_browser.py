@@ -24,6 +24,7 @@ from gossipsim.results import load, report, write_text
 from gossipsim.results.report.page import render as pages
 from gossipsim.results.report.provenance import Provenance
 from gossipsim.results.tables import write_tables
+from tests import warm
 from tests.helpers import config
 from tests.results import fake_experiment
 
@@ -549,8 +550,8 @@ def test_the_command_of_the_page_repeats_the_experiment_elsewhere(
     environment = os.environ | {"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}"}
     file = author / "small.json"
     file.write_text(json.dumps(config(trainer={"steps": 2})))
-    command = [programs / "gossipsim", "run", file, "--workflow", author / "out", "--processes", "1"]
-    subprocess.run([*command, "--no-plots"], check=True, cwd=author)
+    command = [sys.executable, "-m", "gossipsim", "run", file, "--workflow", author / "out", "--processes", "1"]
+    warm.run([*command, "--no-plots"], check=True, cwd=author)
     if is_edited:
         file.write_text(json.dumps(config(trainer={"steps": 3}, seeds=[1, 2])))
     subprocess.run([*command, "--exp-id", "1", *([] if is_edited else ["--seeds", "1:3"])], check=True, cwd=author)
