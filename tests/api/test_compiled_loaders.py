@@ -46,7 +46,7 @@ def test_compiled_engines_follow_the_sampler(loader, engine, settings):
     assert compiled.last["sample_gradients"] == loop.last["sample_gradients"]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.sampled(0, expensive=["*-layout"])
 @pytest.mark.parametrize("law", ["layout", "resume"])
 @pytest.mark.parametrize("loader", LOADERS)
 @pytest.mark.parametrize("engine", MODELS)

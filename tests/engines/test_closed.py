@@ -160,7 +160,7 @@ def test_closed_form_gradients_equal_autograd(problem: tuple[Any, Any], batch_si
     torch.testing.assert_close(closed.losses(), loop.losses(), rtol=tolerance, atol=0)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.sampled(0, expensive=["task1-*"])
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [SGD, MOMENTUM, PROJECTED, "torch.optim.Adam"])
 @pytest.mark.parametrize("task", [NOISY, LOGISTIC])
@@ -223,7 +223,6 @@ def test_closed_run_is_bitwise_identical_on_any_number_of_processes(config: dict
     testing.layout(config, processes=(1, 3))  # processes with two nodes, and with one
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("hosted", [None, ((2, "closed"), (1, "closed"), (3, "closed"))], ids=["auto", "other layouts"])
 def test_closed_run_resumes_bitwise(hosted: Any) -> None:
@@ -253,7 +252,6 @@ def test_closed_rejects_invalid_class_labels() -> None:
     assert "no closed form" in find_linear_problem(Request(recipe, parts.task, train)).reason
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "reason"),

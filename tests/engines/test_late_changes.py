@@ -56,7 +56,7 @@ def assert_close_runs(run, plain):
     np.testing.assert_allclose(*([record["train_loss"] for record in r.history] for r in (run, plain)), rtol=1e-5)
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"eval_every": 8}, {"seeds": [0, 1]}], ids=["evaluated", "between", "seeds"])
 @pytest.mark.parametrize(
     ("engine", "make_loss"), [("closed", weigh_module), ("fast", weigh_module), ("fast", smooth_partial)]

@@ -288,7 +288,7 @@ def test_nodes_with_different_layers_run_in_the_loop(settings):
     assert "the models of the nodes differ" in engine
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("layer", "engine"),
     [

@@ -102,7 +102,7 @@ def observe_round(document: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> 
     return torch.stack([*sent, nodes.X]), state
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -138,7 +138,6 @@ def weigh_by_function(output: Tensor, target: Tensor) -> Tensor:
     return functional.nll_loss(output.log_softmax(1), target, WEIGHTS)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("disabled", ["_has_matched", "_clip_sequentially"])
 @pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(weight=WEIGHTS), weigh_by_function], ids=["module", "function"])
@@ -192,7 +191,7 @@ def embedding() -> nn.Module:
     return nn.Sequential(nn.Embedding(3, 3, max_norm=100.0), nn.Flatten())
 
 
-@pytest.mark.sampled(2, slow=2)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("document", "message"),
     [

@@ -83,7 +83,6 @@ def test_key_and_header_show_whether_the_noise_is_secret():
     assert [any("secret" in note for note in checked.notes) for checked in (default, seeded)] == [True, False]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "grid", [{"trainer.params.privacy": [PRIVACY, None]}, {"trainer.params.privacy.delta": [0.1, 0.2]}]

@@ -128,7 +128,7 @@ def compose(seed):
     return partial(evaluate, stages)
 
 
-@pytest.mark.sampled(4, slow=2)
+@pytest.mark.sampled(4, slow=11)
 @pytest.mark.parametrize("seed", range(4 * len(TRICKS)))
 def test_the_default_engine_equals_the_loop(seed):
     options = {"data": list(zip(FEATURES, GROUPS, strict=True)), "lr": 0.1, "steps": 6, "eval_every": 6}

@@ -69,7 +69,7 @@ def assert_equal_runs(run, loop):
     torch.testing.assert_close(run.model(node=1).state_dict(), loop.model(node=1).state_dict(), rtol=0, atol=0)
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.sampled(2, slow=3)
 @pytest.mark.parametrize("name", NETWORKS)
 def test_a_traced_model_has_the_bits_of_the_loop(name, replays):
     run = train(NETWORKS[name])
@@ -241,7 +241,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(1, slow=3)
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_run_continues_in_the_loop_after_a_change(name, replays, monkeypatch):
     def train_with_change(**options):
@@ -465,7 +465,7 @@ def test_the_number_of_traces_is_bounded(replays, monkeypatch):
     assert_equal_runs(run, train(NETWORKS["cat"], engine="loop", **SETTINGS["short last batch"]))
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["cat", "own loss", "class weights"])
 def test_traced_ghost_clipping_has_the_bits_of_the_plain_one(name, replays):
     options = {"privacy": {"noise_multiplier": 0.5, "max_grad_norm": 0.3, "seeded": True}}

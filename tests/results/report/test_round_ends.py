@@ -82,7 +82,6 @@ def make_fedavg_cell(length: int, epoch: int, **trainer: int) -> Cell:
     return make_cell(history, spec=spec, name=f"H={length}")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "settings", "marked"),
