@@ -83,7 +83,7 @@ def name_the_head(machines):
     other, head = machines  # the head has the higher address
     head.rename("omega", known=[other])
     other.rename(other.name, known=[head])
-    start_on_all(machines, DOCUMENTED_MULTIHOST.replace("10.0.0.1", "omega"))
+    start_on_all(machines, MULTIHOST.replace("10.0.0.1", "omega"))
     wait_for_success(machines)
     assert_bits_of_one_process(head)
 
@@ -92,7 +92,7 @@ def add_second_interfaces(machines):
     for index, machine in enumerate(machines):
         machine.add_dead_end(f"192.168.{index}.5")
         machine.rename(machine.name, f"192.168.{index}.5")
-    start_on_all(machines, MULTIHOST)
+    start_on_all(machines, DOCUMENTED_MULTIHOST)
     wait_for_success(machines)
     assert_bits_of_one_process(machines[0])
 
