@@ -46,7 +46,6 @@ if "TMPDIR" not in os.environ and MEMORY.is_dir() and shutil.disk_usage(MEMORY).
 
 
 pytest_plugins = [
-    "tests.sampling",
     "tests.leftover_processes",
     "tests.skips",
     "tests.offline",
@@ -68,6 +67,13 @@ WARNING_FILTERS = [
 def pytest_configure(config: pytest.Config) -> None:
     for line in WARNING_FILTERS:
         config.addinivalue_line("filterwarnings", line)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.get_closest_marker("release") and item.get_closest_marker("slow"):
+            raise pytest.UsageError(f"{item.nodeid} has both the marks slow and release; keep one")
 
 
 def pytest_collection() -> None:

@@ -11,15 +11,19 @@ import pytest
 _look_up = socket.getaddrinfo
 
 
+def is_fast(item: pytest.Item) -> bool:
+    return not (item.get_closest_marker("slow") or item.get_closest_marker("release"))
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if "data_root" in getattr(item, "fixturenames", ()):
+    if "data_root" in getattr(item, "fixturenames", ()) and is_fast(item):
         item.add_marker("slow")
 
 
 @pytest.fixture(autouse=True)
 def _keep_fast_tests_offline(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        if not request.node.get_closest_marker("slow"):
+        if is_fast(request.node):
             patch.delenv("GOSSIPSIM_DATA", raising=False)
             patch.setattr(socket, "getaddrinfo", _look_up_locally)
         yield

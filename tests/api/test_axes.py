@@ -288,7 +288,7 @@ def test_a_file_tunes_the_batch_size_of_one_method_within_the_common_length():
     assert [(run.last["step"], run.tuned_values.get("batch_size")) for run in runs] == [(3, None), (3, 2), (3, 4)]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["=1+1", "=seed"])
 def test_a_name_is_never_a_formula(name):
     problem = gs.sweep(**{name: PROBLEMS["narrow"]})

@@ -44,7 +44,6 @@ def test_metrics_come_from_the_parameters_of_all_nodes():
     assert run.last["own"] == pytest.approx(cross_entropy(run.model(), (X, Y)).item())
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("callback", "merge", "steps"), [(PathLength(), False, 11), (StopAtThree, False, 3), (StopAtThree, True, 4)]
@@ -56,7 +55,6 @@ def test_stopped_run_equals_a_shorter_one(callback, merge, steps):
     assert stopped.steps == short.steps
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("law", ["layout", "resume"])
 def test_laws_hold_with_stateful_callbacks(law):
@@ -91,7 +89,7 @@ class StopByNode:
         self._ask("on_evaluation", run)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hook", "step", "merge"), [("on_evaluation", 3, False), ("metrics", 3, True), ("on_start", 0, True)]
 )
@@ -131,7 +129,6 @@ def test_stop_of_other_ranks_warns_unless_rank_0_asks_too(monkeypatch, first_ask
     assert len(callbacks.gather_warnings()) == len(resumed.gather_warnings()) == warnings
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("followed_at", "end", "warnings"), [(None, 9, 1), (5, 5, 0), (3, 3, 0), (None, 3, 0)])
 def test_stop_that_rank_0_never_follows_warns_even_after_a_resume(monkeypatch, followed_at, end, warnings):
     callbacks, nodes = build_callbacks("on_step", 3)

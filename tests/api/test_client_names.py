@@ -66,7 +66,7 @@ def test_mask_selects_its_samples(convert):
         read_indices(convert([False, True]), 3, "a")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [dict, save])
 def test_clients_train_on_their_masks(form):
     masks = {town: [sample in shard for sample in range(24)] for town, shard in zip(TOWNS, SHARDS, strict=True)}
@@ -78,7 +78,6 @@ def test_fractional_indices_are_refused():
         train(partition=[[0.5, 1], [2, 3]])
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", [save, dict])
 def test_one_node_pools_the_clients_and_the_header_counts_unused_samples(form, capsys):
     assert_gossips(train(partition=form({"a": SHARDS[2], "b": SHARDS[0]}), nodes=1), [SHARDS[2] + SHARDS[0]], np.eye(1))
@@ -112,7 +111,7 @@ def test_integer_labels_are_names_only_if_the_clients_have_them():
     assert "by position" in positions.explain_doubt(["0", "1", "2"])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["frame", "file", "graph", "adjacency"])
 @pytest.mark.parametrize(("names", "labels"), [(TOWNS, RESPELLED), ([1, 2, 3, 4], [1, 2, 3, 4])], ids=["words", "1-4"])
 def test_network_follows_the_clients(names, labels, form):

@@ -76,7 +76,6 @@ def test_damaged_leaf_file_is_named(tmp_path):
         gs.train(build(), tmp_path / "train.json")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_each_node_may_have_its_own_initial_weights(processes, tmp_path):

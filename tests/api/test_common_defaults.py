@@ -33,7 +33,7 @@ def list_strategies(results):
     return [run.spec["strategy"]["class"].rpartition(".")[2] for run in results.runs]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "remedy"),
     [
@@ -50,7 +50,7 @@ def test_different_default_strategies_are_refused(options, remedy):
     assert set(list_strategies(train(**options, strategy=remedy))) == {remedy}
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -75,7 +75,7 @@ class Gathering:
         mix.gather(nodes.X)
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -94,7 +94,7 @@ def test_different_averaging_of_buffers_is_refused(options):
     assert [run.summary.get("buffer_averaging") == "on" for run in results.runs] == [False, False]
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

@@ -23,7 +23,7 @@ def add_noise(inputs, generator):
     return inputs + 0.1 * torch.randn(inputs.shape, generator=generator)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("loader", LOADERS)
 @pytest.mark.parametrize(
     ("engine", "settings"),
@@ -46,7 +46,7 @@ def test_compiled_engines_follow_the_sampler(loader, engine, settings):
     assert compiled.last["sample_gradients"] == loop.last["sample_gradients"]
 
 
-@pytest.mark.sampled(0, expensive=["*-layout"])
+@pytest.mark.slow
 @pytest.mark.parametrize("law", ["layout", "resume"])
 @pytest.mark.parametrize("loader", LOADERS)
 @pytest.mark.parametrize("engine", MODELS)

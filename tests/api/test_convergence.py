@@ -126,7 +126,7 @@ def test_result_that_was_stored_without_a_verdict_has_none() -> None:
     assert "new=True" in warn_not_converged(stored)[0]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(200))
 def test_converged_run_is_near_the_minimum_of_cvxpy(seed) -> None:
     from tests.api.convex_problems import make_problem

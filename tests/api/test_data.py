@@ -34,7 +34,6 @@ def training_inputs(dataset, **arguments):
     return train(Recording(5, 3), dataset, overrides={"trainer.params.engine": "loop"}, **arguments), seen
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("source", [*NOISE, "own"])
 def test_random_transforms_are_drawn_on_every_access(source):
@@ -76,7 +75,6 @@ class TwoInputs(nn.Linear):
         return super().forward(x * scale)
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("samples", "arguments"),
@@ -178,7 +176,6 @@ def test_vectors_of_bytes_need_a_conversion():
     assert_equals_loop(train(model, (flags.float(), Y), engine="loop"), model, batches=[(flags.float(), Y)])
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -238,7 +235,7 @@ def shuffled(node):
     return DataLoader(Noisy(), 5 + node, shuffle=True, generator=torch.Generator().manual_seed(node))
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("law", ["layout", "resume", "degenerate"])
 @pytest.mark.parametrize(
     "params",

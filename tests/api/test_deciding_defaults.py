@@ -79,7 +79,6 @@ def test_a_strategy_with_own_steps_gets_only_advice_that_applies(capsys):
     assert "momentum has no effect" in "".join(capsys.readouterr())
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", [{"jobs": 2}, {"processes": 2}])
 def test_a_warning_in_a_fork_reaches_the_caller(layout):

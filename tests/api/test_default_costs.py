@@ -40,7 +40,6 @@ class EagerFedAvg(gs.strategies.FedAvg):
     """A subclass may read all rows, so they are up to date in every round."""
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("processes", "transport", "optimizer"), [(1, "", "SGD"), (2, "", "SGD"), (5, "gloo", "SGD"), (1, "", Averaged)]

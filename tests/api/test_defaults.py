@@ -32,7 +32,7 @@ class OwnMomentum(gs.strategies.DmSGD):
     pass
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["DmSGD", "BEER", gs.strategies.DecentLaM(0.5), OwnMomentum, OwnMomentum()])
 def test_only_strategies_with_plain_steps_lose_the_momentum(strategy, capsys):
     results = train(strategy=gs.sweep("LocalThenGossip", strategy))
@@ -50,7 +50,7 @@ def test_configuration_of_a_call_makes_the_same_choice_of_momentum():
     assert [run.optimizer["params"] for run in planned.runs] == [{"lr": 0.05, "momentum": 0.9}, {"lr": 0.5}]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "label", "lr"),
     [
@@ -117,7 +117,7 @@ def test_attack_forges_the_model_with_and_without_compression():
     assert lossless.spec["network"]["byzantine"]["on"] == "model"
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["DPSGD", "LocalThenGossip", "GossipThenLocal", "LocalSGD"])
 def test_overlap_is_in_the_key_if_it_changes_the_time(strategy):
     times = {"compute": gs.network.Stragglers(1.0, nodes=[0], slowdown=2.0), "latency": 1.0}
@@ -129,7 +129,7 @@ def test_overlap_is_in_the_key_if_it_changes_the_time(strategy):
     assert is_faster == (strategy == "DPSGD") == ("overlap" in default.spec["network"]["links"]["params"])
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("params", "compression", "messages", "stored"),
     [
@@ -153,7 +153,7 @@ def test_scheduler_in_a_run_of_steps_needs_its_unit():
         train(schedule=COSINE, batch_size=2)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "every"),
     [
@@ -185,7 +185,7 @@ def test_frank_wolfe_without_a_strategy_finds_the_mean(capsys):
     assert list_keys(results) == list_keys(train(optimizer=FRANK_WOLFE, strategy="DeFW", steps=200))
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("selection", [None, {"seeds": [7]}])
 def test_only_methods_that_need_it_get_tracking(selection):
     methods = gs.sweep(FW={"optimizer": FRANK_WOLFE}, SGD={"optimizer": "SGD", "lr": gs.tune(0.001, 0.01, 2.0)})
@@ -201,7 +201,7 @@ def test_only_methods_that_need_it_get_tracking(selection):
         assert "LocalThenGossip" in table
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -258,7 +258,7 @@ def test_shortened_round_is_no_disparity():
     assert "whole_rounds" not in repr(train(strategy=strategies))
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("eval_every", [{}, {"eval_every": 2}], ids=["auto", "placed"])
 @pytest.mark.parametrize(("shorter", "longer"), [(8, 14), (10, 12), (10, 14), (18, 70)])
 def test_longer_run_equals_one_that_had_its_length(shorter, longer, eval_every):
@@ -279,7 +279,7 @@ class Quiet(gs.trainers.Callback):
     pass
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "option",
     [
@@ -347,7 +347,7 @@ def test_statistics_are_averaged_and_charged(capsys):
     assert averaged.key == train_normalized(average_buffers=True).key != local.key
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

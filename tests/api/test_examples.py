@@ -19,7 +19,6 @@ def load_script(name, *, has_gpu=False):
         return runpy.run_path(str(SCRIPTS / f"{name}.py"))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("name", "split"), [("lstm", "val"), ("gcn", "test"), ("backbone", "test")])
 def test_one_node_equals_the_loop_and_four_nodes_learn(name, split):
     script = load_script(name)
@@ -39,7 +38,6 @@ def test_vae_reaches_the_bound_of_its_loop():
     assert last["train_loss"] == pytest.approx(last["train_reconstruction"] + last["train_kl"])
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", ["backbone", "gcn", "lstm", "mnist", "vae"])
 def test_script_runs_on_a_gpu(name, gpu, request, monkeypatch):
     """Four nodes take a few steps."""

@@ -101,7 +101,6 @@ def test_names_come_back_from_forks(observe):
     assert "general" not in printed
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [["plan", "--no-time"], ["run", "--dry-run"]])
 def test_commands_follow_the_file(observe, command):
@@ -132,7 +131,6 @@ def run_quickstart(**options):
     return gs.run("quickstart", overrides=options | {"trainer.params.steps": 1, "trainer.params.epochs": None})
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
 @pytest.mark.parametrize("call", [train, overrun_loop, run_quickstart])

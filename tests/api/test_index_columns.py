@@ -33,7 +33,7 @@ def read(form, name, values, position):
     return next(results.model().parameters()).shape[1]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("position", [0, 3])
 @pytest.mark.parametrize("form", ["file", "file with a loss", "files per node", "frame", "frames per node", "pair"])
 def test_index_is_left_out_or_refused(form, position):

@@ -67,7 +67,7 @@ def count_readers(prefix):
     return len(list(Path("readers").glob(f"{prefix}*")))
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("kind", [lazy.HTTP, lazy.SQLite, lazy.HDF5, lazy.ThreadPool, lazy.Session])
 def test_each_process_opens_its_own(kind, layout, port):
@@ -79,7 +79,6 @@ def test_each_process_opens_its_own(kind, layout, port):
     assert_equals_plain(runs, **arguments)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("as_task", [False, True])
 def test_second_call_gets_the_same_data_set(port, as_task):
@@ -92,7 +91,7 @@ def test_second_call_gets_the_same_data_set(port, as_task):
     assert "cannot be" not in told
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["workers", "ranks", "jobs"])
 @pytest.mark.parametrize(("kind", "cause"), [(lazy.GlobalConnection, "a connection"), (lazy.GlobalPool, "for threads")])
 def test_global_handles_are_used_by_one_process(kind, cause, layout, port, monkeypatch):
@@ -154,7 +153,7 @@ def test_workers_see_what_a_callback_sets_before_the_first_step():
     assert not np.array_equal(with_workers, train_scaled(1.0, 2))
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("context", "step", "share"),
     [
@@ -218,7 +217,7 @@ def test_thousand_nodes_with_workers_need_few_files():
     assert len(np.unique(run.parameters(), axis=0)) == 1000
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["GradientTracking", gs.strategies.FedAvg(3, participation=0.25)])
 def test_batches_read_ahead_are_bounded_by_the_workers(strategy, monkeypatch):
     ahead = []

@@ -131,7 +131,7 @@ def train_plainly(model, arguments):
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize(
     "script",

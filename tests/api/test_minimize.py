@@ -106,7 +106,6 @@ FORMS = {
 }
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_default_with_a_set_is_defw(form: str) -> None:
@@ -143,7 +142,6 @@ def soft_threshold(x, step):
     return np.sign(x) * np.maximum(np.abs(x) - 0.1 * step, 0)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("regularizer", [regularizers.L1(0.1), soft_threshold])
 def test_default_with_a_regularizer_is_exact(regularizer) -> None:
@@ -226,7 +224,7 @@ def test_oracles_of_a_strategy_are_counted_for_nodes_that_take_part() -> None:
     assert counters == [5, 3 * rounds, rounds, rounds, 2 * rounds]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [Sliding(), PlainGradient()])
 def test_strategy_without_apply_obeys_the_laws(strategy) -> None:
     optimizer = partial(FrankWolfe, constraint=constraints.L1(2.0))
@@ -278,7 +276,7 @@ def test_optimizers_of_any_form_are_completed(arguments, label: str) -> None:
     assert (run.status, run.labels["optimizer"]) == ("complete", label)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -21,7 +21,7 @@ def minimize(dtype=torch.float32, centers=CENTERS, **options):
     return gs.minimize(functions, torch.full((1,), 3.0, dtype=dtype), lr=0.1, steps=2, **options)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("optimum", [1.0, torch.ones(1)], ids=["minimum", "minimizer"])
 @pytest.mark.parametrize(
     ("name", "value"),
@@ -67,7 +67,7 @@ def train(schedule, **options):
     return gs.train(partial(nn.Linear, 1, 1), data, schedule=schedule, **options).runs[0]
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "schedule",
     [
@@ -84,7 +84,7 @@ def test_scheduler_as_long_as_the_steps_needs_its_unit(schedule):
     assert [train(schedule, schedule_every=unit).status for unit in ("step", "epoch")] == ["complete"] * 2
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "options", "warns"),
     [

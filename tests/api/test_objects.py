@@ -188,7 +188,6 @@ class HeavyBall(SGD):
             p.data = p.data - 0.1 * p.grad + 0.5 * (p.data - previous)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", [gs.strategies.LocalThenGossip, gs.strategies.GradientTracking])
 def test_forward_and_step_may_replace_weights_and_attributes(strategy):
@@ -291,7 +290,7 @@ MODEL, OTHER = net(), net()
 GROUPS = [{"params": list(MODEL[0].parameters()), "lr": 0.3}, {"params": list(MODEL[2].parameters())}]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -61,7 +61,6 @@ def step_scion(model, momenta):
         p.lerp_(-vertex, 2**-12)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["Muon", "Scion"])
 def test_mixtral_equals_a_loop_over_experts(name):
@@ -136,7 +135,6 @@ def draw_something_else(model):
     return Ordinary(model.parameters(), lr=float(torch.rand(())))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("build", "traits"),
     [

@@ -92,7 +92,7 @@ def fail_to_build():
     raise AssertionError("nothing may be built")
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "arguments", "message"),
     [
@@ -198,7 +198,6 @@ def test_failed_run_warns_and_the_others_continue():
     assert [warning.filename for warning in caught if "failed" in str(warning.message)] == [__file__]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "options", "expected", "message"),

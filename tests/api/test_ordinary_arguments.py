@@ -15,7 +15,7 @@ _train = partial(
 )
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "params"),
     [

@@ -59,7 +59,6 @@ def lasso(x, A, b):
     return squares(x, A, b) + 0.1 * abs(x).sum()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("function", "verdict"), [(hinge, "too large"), (lasso, "too small")])
 def test_trial_steps_replace_a_misleading_rate(function, verdict):
@@ -69,7 +68,6 @@ def test_trial_steps_replace_a_misleading_rate(function, verdict):
     assert run.last["train_loss"] - best < 0.02 * (pooled(function)(ZEROS) - best)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("start", [ZEROS, np.linalg.lstsq(A.reshape(-1, 6), B.ravel())[0]])
 def test_rate_that_works_is_half_the_inverse_curvature(start, dtype):
@@ -111,7 +109,6 @@ def ball(g):
     return -g / g.norm()
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("given", "first_step", "expected"),
     [

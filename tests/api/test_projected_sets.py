@@ -22,7 +22,6 @@ class StiefelSet(Stiefel, ConstraintSet):
     pass
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("constraint", "strategy"), [(Stiefel(), None), (StiefelSet(), gs.strategies.AllReduce())])
 def test_projected_method_solves_the_procrustes_problem(constraint, strategy):

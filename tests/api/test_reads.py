@@ -65,7 +65,6 @@ def margin(output, target):
     return (output[:, 0] - output[:, 1]).median()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",

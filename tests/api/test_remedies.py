@@ -171,7 +171,6 @@ def constrain(constraint: Any) -> dict[str, Any]:
     return {"class": "StochasticFrankWolfe", "params": {"constraint": constraint}}
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("arguments", "remedy"),
     [

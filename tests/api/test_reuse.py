@@ -65,7 +65,7 @@ MODELS = {
 }
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
@@ -86,7 +86,6 @@ def test_hidden_change_retrains_and_reports_the_reason(arguments, reason, capsys
     assert train(nodes=2, resume=True, **arguments).directory == first.directory
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("value", ["1", "2"])
 def test_checkpoint_is_resumed_only_if_nothing_has_changed(value, capsys):
@@ -100,7 +99,6 @@ def test_checkpoint_is_resumed_only_if_nothing_has_changed(value, capsys):
     assert ("resuming from step 4" in capsys.readouterr().out) == (value == "1")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("reason", MODELS)
 def test_trained_model_is_refused_after_a_change(reason):

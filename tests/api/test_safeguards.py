@@ -44,7 +44,6 @@ def build_frank_wolfe(parameters):
     return StochasticFrankWolfe(parameters, L1(RADIUS))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["object", "function"])
 def test_frank_wolfe_starts_in_its_set_in_every_form(form):
@@ -122,7 +121,6 @@ def test_muon_of_torch_gets_the_warning_about_skewed_data():
     assert "converges to the wrong point" in told
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "params", "expected"),
@@ -251,7 +249,6 @@ class HalvesStart(StochasticFrankWolfe):
         return float(self.param_groups[0]["params"][0].data.mul_(0.5).norm())
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("cls", "factor"), [(KeepsStart, 1), (HalvesStart, 0.5)])
 def test_subclass_decides_on_its_start(cls, factor):

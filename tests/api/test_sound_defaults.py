@@ -55,19 +55,19 @@ def check_part(name, **options):
         assert train(**options).last["test_accuracy"] > SOUND_ACCURACY
 
 
-@pytest.mark.sampled(2, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", list_names("strategy"))
 def test_strategy_trains_or_is_refused(name):
     check_part(name, strategy=name)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", list_names("optimizer"))
 def test_optimizer_trains_on_skewed_shards_or_is_refused(name):
     check_part(name, optimizer=name, partition=gs.data.Dirichlet(0.1))
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["AdaGradSFW", "ProjectedSGD", "StochasticFrankWolfe"])
 def test_optimizer_trains_with_the_set_that_its_refusal_suggests(name):
     constraint = {"class": "L2", "params": {"radius": "auto*10"}}
@@ -77,7 +77,6 @@ def test_optimizer_trains_with_the_set_that_its_refusal_suggests(name):
     assert train(optimizer=optimizer, partition=gs.data.Dirichlet(0.1)).last["test_accuracy"] > SOUND_ACCURACY
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("strategy", "options"),
     [("DeMuon", {"optimizer": torch.optim.SGD}), ("NoLoCo", {"topology": "ring"}), ("Krum", {"topology": "ring"})],

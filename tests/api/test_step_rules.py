@@ -106,7 +106,7 @@ def test_rule_keeps_its_bits_across_resume_and_layouts():
     testing.layout(write_file(IN_FILE), processes=(1, 2))
 
 
-@pytest.mark.sampled(2, slow=6)
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:divide by zero")
 @pytest.mark.parametrize(
     ("entrance", "options", "remedy"),

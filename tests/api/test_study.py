@@ -137,7 +137,6 @@ def list_tried(results, name):
     return list(dict.fromkeys(candidate.params[name] for candidate in selection.candidates))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("rates", "widen", "tried", "best"),
@@ -230,7 +229,6 @@ def test_further_seed_trains_only_the_winner(capsys):
     assert [run.seed for run in results.selected_cells[0].runs] == [0, 1]
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -15,7 +15,7 @@ TopK = gs.compression.TopK
 ATTACK = {"nodes": [1], "attack": "sign_flip"}
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("swept", "singles", "labels"),
     [

@@ -247,7 +247,6 @@ class Average:
         nodes.end_step()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("rate", "count"), [({}, 0), ({"lr": 0.1}, 1)])
 def test_only_given_rates_are_reported_as_unused(rate, count):

@@ -104,7 +104,6 @@ def forms():
     }
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("form", range(6))
 @pytest.mark.parametrize("arguments", ["model optimizer mixing schedule", "train topology strategy partition loss"])

@@ -110,7 +110,7 @@ def test_start_is_judged_with_positive_costs(start, is_outside):
     assert seems_outside(flows, start, positive_costs=True) == is_outside
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("chosen", "sizes", "start", "sums"),
     [

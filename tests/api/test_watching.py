@@ -42,7 +42,6 @@ def test_test_set_is_not_watched_by_default():
         run.model(best=True)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -56,7 +55,6 @@ def test_metric_that_cannot_be_watched_is_refused(arguments, message):
         train(**arguments)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("law", ["resume", "layout"])
 def test_laws_hold_with_a_plateau_and_patience(law):

@@ -77,7 +77,7 @@ def compare(make_loader, **arguments):
     assert plain.history == ahead.history
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [None, cross_entropy])
 @pytest.mark.parametrize(
     "arguments",
@@ -116,7 +116,6 @@ def test_a_collator_with_its_own_generator_keeps_its_order():
     compare(lambda workers: DataLoader(Samples(0), 5, collate_fn=OwnNoise(), num_workers=workers), nodes=2)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("event", "message"), [("raise", "a broken picture"), ("die", "terminated abruptly")])
 def test_the_failure_of_a_worker_reaches_the_user(event, message):
@@ -177,7 +176,6 @@ class GlobalNoise(Samples):
         return X[index] + STRENGTH * torch.randn(5), Y[index]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("chosen", [None, pytest.param("spawn", marks=pytest.mark.slow)])
 def test_a_changed_global_reaches_the_batches(monkeypatch, recwarn, chosen):
@@ -204,7 +202,6 @@ print("status:", results.runs[0].status)
 """
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_a_script_without_a_guard_trains_once(method):

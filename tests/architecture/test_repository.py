@@ -33,15 +33,6 @@ def schema_keys() -> set[str]:
     return set(experiment_schema()["properties"])
 
 
-@pytest.mark.sampled(
-    0,
-    expensive=[
-        "configs/experiments/equal_time.json",
-        "configs/experiments/optimizers_mnist.json",
-        "configs/experiments/strategies_mnist.json",
-        "configs/experiments/which_graph.json",
-    ],
-)
 @pytest.mark.slow
 @pytest.mark.parametrize("file", CONFIGS, ids=lambda file: str(file.relative_to(ROOT)))
 def test_builtin_experiment_can_be_planned_and_has_keys_of_the_schema(file: Path, schema_keys: set[str]) -> None:

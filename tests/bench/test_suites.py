@@ -64,9 +64,7 @@ def _single_thread() -> Iterator[None]:
         yield
 
 
-@pytest.mark.sampled(
-    0, expensive=["one_node", "many_nodes", "engines", "linear_models", "language", "exchange", "startup", "many_ranks"]
-)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL)
 def test_suite_returns_positive_figures(name: str) -> None:
     suite, goals = SMALL[name]
@@ -76,7 +74,6 @@ def test_suite_returns_positive_figures(name: str) -> None:
     assert sum(figure.holds is not None for figure in figures.values()) == goals
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("suite", "count"),
@@ -114,7 +111,6 @@ def test_ranks_divides_each_cost_by_that_of_the_same_turn(monkeypatch: pytest.Mo
     assert [figure.holds for figure in figures] == [None, True, False, True, False]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("side", ["gossipsim", "ring", "DDP"])
 def test_each_side_of_ranks_runs_under_torchrun(side: str) -> None:

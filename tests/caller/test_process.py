@@ -87,7 +87,7 @@ SLOW_LAWS = gs.testing.laws.LAWS.keys() - {
 }  # one that launches runs, and one that builds the parts itself
 
 
-@pytest.mark.sampled(0, expensive=["forked run", "layout", "degenerate", "own loop"])
+@pytest.mark.slow
 @pytest.mark.parametrize("call", [pytest.param(call, marks=[pytest.mark.slow] * (call in SLOW_LAWS)) for call in CALLS])
 def test_call_leaves_the_process_unchanged(call):
     file = write_experiment("a")

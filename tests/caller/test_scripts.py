@@ -113,7 +113,6 @@ def test_calls_do_not_import_the_compiler_and_leave_it_working(tmp_path):
     assert "after a compiled step: 0.75" in run_script(tmp_path, WITHOUT_COMPILER)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("transport", ["gloo", "shared"])
 def test_train_works_before_within_and_after_the_process_group_of_a_script(tmp_path, transport):
     torchrun = "-m", "torch.distributed.run", "--nproc_per_node=2", "--master_addr=127.0.0.1"

@@ -72,7 +72,6 @@ def pass_torch_file(states):
     return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
 
 
-@pytest.mark.sampled(9)
 @pytest.mark.parametrize("store", [pass_checkpoint, pass_torch_file])
 @pytest.mark.parametrize(
     ("name", "is_late"), [*itertools.product(VALUES, [False, True]), *((n, False) for n in OBJECTS)]

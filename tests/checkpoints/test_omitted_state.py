@@ -41,7 +41,7 @@ def assert_undisturbed(run, parts, stored=()):
     assert (run.summary, run.history, run.steps) == (summary, expected.history, expected.steps)
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "processes"), [*((name, 1) for name in OF_TRAINING), ("damping", 2), ("state", 2)])
 def test_run_starts_again_if_its_checkpoint_omits_state_of_training(name, processes, capsys):
     parts = OF_TRAINING[name]
@@ -54,7 +54,7 @@ def test_run_starts_again_if_its_checkpoint_omits_state_of_training(name, proces
     assert_undisturbed(run, parts)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OF_CALLBACKS)
 def test_omitted_state_of_a_callback_leaves_a_warning_in_the_result(name, capsys):
     parts = OF_CALLBACKS[name]
@@ -67,7 +67,7 @@ def test_omitted_state_of_a_callback_leaves_a_warning_in_the_result(name, capsys
     assert_undisturbed(run, parts, stored=[warning])
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAVED)
 def test_saved_state_and_logs_cost_no_checkpoint(name, capsys):
     assert fail(SAVED[name], step=9) == []
@@ -107,7 +107,6 @@ def test_resumed_run_keeps_the_warning_about_outside_state():
     assert train(make_parts()).summary["warning_names"] == ["outside-state"]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 1), (2, 2)])
 @pytest.mark.parametrize("name", UNBOUND | BOUND)
@@ -141,7 +140,6 @@ def test_callback_that_may_be_bound_continues_with_a_warning(capsys):
     assert_undisturbed(run, parts, stored=messages)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("transport", "name"), [("gloo", "growing"), ("shared", "rows")])
 def test_torchrun_job_starts_a_run_again_by_itself(transport, name):
@@ -158,7 +156,7 @@ def test_torchrun_job_starts_a_run_again_by_itself(transport, name):
     assert job.stdout.count(expected.summary["params_sha256"]) == 2
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["damping", "lookahead", "named tuples", "path", "log", "log of a callback"])
 def test_finished_run_is_extended_only_with_its_whole_state(name, capsys):
     parts = (OF_TRAINING | OF_CALLBACKS | SAVED)[name]

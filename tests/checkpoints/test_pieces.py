@@ -34,7 +34,6 @@ def tensors_of(node):
     return tensors | ({"beside.missing": torch.ones(1)} if node < 2 else {})
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("processes", [1, 2, pytest.param(4, marks=pytest.mark.slow)])
 def test_streamed_arrays_are_those_of_numpy(processes, tmp_path, monkeypatch):
     monkeypatch.setattr(byte_transfer, "PIECE_BYTES", 7)

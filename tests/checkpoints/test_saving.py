@@ -38,7 +38,6 @@ def play(every, error=None, **options):
     return saved, [message["note"] for message in messages if "note" in message]
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("every", "options", "expected"),
     [

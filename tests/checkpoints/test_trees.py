@@ -85,7 +85,6 @@ def _tree_of(node: int) -> Tree:
     return values | ({"history": [torch.ones(node)]} if node % 2 else {})
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("write", "read"), [(1, 7), (2, 3), (7, 1)])
 def test_trees_are_readable_by_any_number_of_processes(

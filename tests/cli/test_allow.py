@@ -23,7 +23,6 @@ def _no_limit_afterwards() -> object:
     allow_only(())
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [["run", "--dry-run"], ["plan", "--no-time"], ["run"]])
 def test_allowed_classes_run(command: list[str], place: Workplace) -> None:

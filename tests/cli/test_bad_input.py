@@ -265,7 +265,7 @@ def test_too_many_processes_are_refused(processes: int, place: Workplace) -> Non
     assert lines == [f"{problem}; use at most 4, or raise network.nodes"]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [

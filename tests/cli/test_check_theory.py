@@ -128,7 +128,6 @@ def test_check_refuses_bad_usage(arguments: list[str], message: str, place: Work
     assert not outcome.out
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", list_builtin_strategies(), ids=lambda spec: format_spec(normalize_spec(spec)))
 def test_all_builtin_strategies_pass(spec: Any) -> None:

@@ -17,7 +17,6 @@ def python(code: str) -> str:
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["run", "--help"], ["run", "nowhere"]])
 def test_light_commands_do_not_import_torch(arguments: list[str]) -> None:
@@ -171,7 +170,6 @@ def test_typo_gets_a_suggestion(arguments: list[str], suggestion: str, place: Wo
     assert suggestion in outcome.err
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("command", ["plan", "report", "check", "compare", "watch", "cite", "topology", "bench"])
 def test_commands_offer_json_output(command: str, place: Workplace) -> None:
     assert "--json" in place.call(command, "--help").out

@@ -78,7 +78,6 @@ def small() -> dict[str, Any]:
     return spoiling("nothing")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_full_disk_fails_runs_and_keeps_results(processes: int, place: Workplace) -> None:
@@ -191,7 +190,6 @@ def test_user_without_permission_is_refused(place: Workplace) -> None:
     assert contents() == earlier
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_removing_a_running_run_is_reported(processes: int, place: Workplace) -> None:
@@ -209,7 +207,7 @@ def test_removing_a_running_experiment_is_reported(processes: int, place: Workpl
     assert not Path("wf/exp_0001").exists()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["wf", "wf/exp_0001/.lock/x", "wf/exp_0001/config.json/x"])
 def test_file_blocking_the_experiment_is_refused(name: str, place: Workplace) -> None:
     if name != "wf":

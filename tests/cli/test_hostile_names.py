@@ -31,7 +31,6 @@ def _tree(folder: Path) -> set[str]:
     return set(map(str, [*folder.rglob("*"), *folder.parent.iterdir()]))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES.values(), ids=NAMES)
 def test_names_cannot_write_outside_the_workflow(place: Workplace, name: str) -> None:
@@ -52,7 +51,6 @@ def test_names_cannot_write_outside_the_workflow(place: Workplace, name: str) ->
     assert not {character for outcome in outcomes[:2] for character in outcome.out if character in "\x1b\x07\0\u202e"}
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "name", ["../escaped", "/tmp/gossipsim_escaped", "..", ".hidden", "a/b", "a\0b", "a\nb", "x" * 101, ""]
 )

@@ -103,7 +103,7 @@ MISTAKES: dict[str, tuple[dict[str, Any], str, str]] = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MISTAKES)
 def test_link_errors_are_one_line_each(name: str, place: Workplace) -> None:
     content, text, message = MISTAKES[name]

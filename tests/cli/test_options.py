@@ -88,7 +88,6 @@ def test_new_experiment_starts_if_finished_or_requested(place: Workplace) -> Non
     assert place.experiments() == ["exp_0001", "exp_0002", "exp_0003"]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("damage", ["failed", "interrupted", "running", "broken", "missing"])
 def test_an_incomplete_experiment_is_resumed(damage: str, place: Workplace) -> None:

@@ -68,7 +68,6 @@ def called(output: Callable[[], None], *arguments: object) -> tuple[int | None, 
     return process.exitcode, "".join(line for line in lines if not line.startswith("compiling machine code"))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize(
@@ -87,7 +86,6 @@ def test_runs_continue_without_stdout(output: Callable[[], None], told: str, pro
     assert Path("wf/exp_0001/results.csv").read_text().count("complete") == 2
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("output", [full, left, closed, both_full])
@@ -102,7 +100,6 @@ def test_printing_strategy_survives_broken_stdout(output: Callable[[], None], pr
         assert "said" not in file.read_text()
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("output", "told"), [(full, f"{TAKES_NO_MORE} (No space left on device)\n"), (left, "")])
 @pytest.mark.parametrize("command", ["schema", "doctor", "topology", "plan", "run"])

@@ -48,7 +48,6 @@ def write_job(place: Workplace, line: str) -> dict[str, Any]:
     }
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("line", ["self.layer(x)", "x = ("])
 def test_checks_show_only_the_users_line(line: str, place: Workplace) -> None:
     message, location, source, *_ = lines = place.refused(write_job(place, line))
@@ -58,7 +57,6 @@ def test_checks_show_only_the_users_line(line: str, place: Workplace) -> None:
     assert sum("File" in text for text in lines) == 1
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_error_of_several_seeds_is_shown_once(processes: int, place: Workplace) -> None:

@@ -298,7 +298,6 @@ def test_foreign_trainer_has_its_steps_but_no_totals(place: Workplace, steps: in
     assert (survey["bytes_sent"], survey["cells"][0]["cost"]["steps"]) == (None, steps)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["CHOCO", "MoTEF", "BEER"])
 def test_plan_refuses_a_compressor_without_contraction_and_names_its_cell(strategy: str, place: Workplace) -> None:
     grid = {"strategy.params.compressor.params.levels": [127, 1]}

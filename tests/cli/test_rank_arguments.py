@@ -13,7 +13,7 @@ from gossipsim.spec.given import constant_to_spec
 from tests.helpers import config, spec
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["--local-rank=0"], ["--local_rank=0"], ["--local-rank", "0"]])
 def test_run_accepts_the_option_of_the_older_launcher(words, place):
     place.write("c.json", config())
@@ -36,7 +36,6 @@ def make_loaders(rank):
     }
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("form", "name"),
     [

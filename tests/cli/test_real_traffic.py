@@ -22,7 +22,6 @@ def _config(**trainer: Any) -> helpers.Config:
     return helpers.config(task, nodes=2, trainer=helpers.FULL_BATCHES | {"log_every": 2} | trainer)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("monitor", ["full", "light"])
 def test_only_full_monitoring_sends_rows_and_names_the_setting(
     monitor: str, place: Workplace, monkeypatch: pytest.MonkeyPatch

@@ -46,7 +46,6 @@ def extra(strategy: str) -> dict[str, Any]:
     return experiment | {"workflow": "wf", "claims": [claim | {"where": {"strategy": "EXTRA"}}]}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "verdict"), [("gossipsim.strategies.EXTRA", "PASS"), ("broken.Forgetful", "FAIL")]
@@ -198,7 +197,6 @@ def test_page_and_readme_agree_with_the_stored_findings() -> None:
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:variant=.away. does not converge linearly")  # a setting of FrankWolfe.jl
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("first", "stride"), [pytest.param(0, 1, marks=pytest.mark.exhaustive), *((first, 8) for first in range(8))]
 )

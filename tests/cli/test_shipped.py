@@ -61,7 +61,6 @@ def test_description_changes_no_key(place: Workplace) -> None:
     assert [run.key for run in plan("described").runs] == [run.key for run in plan("plain").runs]
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("command", ["", *(command.name for command in app.registered_commands)])
 def test_help_shows_no_type_for_flags(place: Workplace, command: str) -> None:
     text = place.call(*command.split(), "--help").out
@@ -75,7 +74,6 @@ def test_paragraphs_of_the_help_have_no_fixed_line_breaks() -> None:
         assert "\n" not in command.help.replace("\n\n", "")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("arguments", "code", "expected"), [([], 2, "Start here"), (["--help"], 0, "--dry-run")])
 def test_runner_prints_list_and_help_without_torch(arguments: list[str], code: int, expected: str) -> None:

@@ -38,7 +38,6 @@ METHODS = {
 }
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("collective", ["ring", "tree", "server", "direct"])
 @pytest.mark.parametrize("name", METHODS)

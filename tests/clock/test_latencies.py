@@ -90,7 +90,7 @@ def plan_later_rounds(objects, facts):
 LAYERS = {"task": DIGITS, "model": spec("MLP", hidden=[4])}
 
 
-@pytest.mark.sampled(1, slow=17)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "params"), [case for case in list_cases() if case.id != "FedBuff"])
 def test_transport_clock_and_plan_count_the_same_latencies(name, params, waited):
     """The trips of FedBuff overlap only in simulated time."""
@@ -101,7 +101,7 @@ def test_transport_clock_and_plan_count_the_same_latencies(name, params, waited)
     assert planned in (None, simulated)
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [{"compression": spec("TopK", fraction=0.5)}, LAYERS | {"trainer": FULL_BATCHES | {"personal": ["*bias"]}}],
@@ -113,7 +113,6 @@ def test_independent_messages_share_a_latency(name, expected, settings, waited):
     assert measure_rounds(run, waited) == (expected,) * 3
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("compute", "overlap", "expected"), [(3, False, 3 + 4), (3, True, 3 + 2), (1, True, 4)])
 def test_messages_of_diging_share_the_uplink(compute, overlap, expected, waited):
     """Y and X need 2 seconds each to leave for both neighbors. With overlap, Y leaves during the gradient."""

@@ -181,7 +181,7 @@ CASES = [
 ]
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "setting"), CASES)
 @pytest.mark.usefixtures("keep_ledger")
 def test_records_equal_the_ledger(method, setting, tmp_path, monkeypatch):

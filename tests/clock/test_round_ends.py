@@ -81,7 +81,7 @@ def list_marks(run):
     return [(record["step"], record.get("within_round", False)) for record in run.history]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_cost_of_a_target_equals_a_plain_loop(method, train):
     strategy, rows_per_round = METHODS[method]
@@ -237,7 +237,6 @@ def test_own_strategy_that_cuts_the_last_epoch_gets_the_remedy(train_epochs):
     assert run.ends_within_round
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["SCAFFOLD", "KGT", "LTADMM", "DiLoCo", "StreamingDiLoCo", "FedProx", "ClippedGossip"])
 def test_short_last_round_equals_a_round_with_that_many_steps(name, train_epochs):

@@ -95,7 +95,6 @@ def shuffle_sites(rng):
     return rng.permutation(SITES).tolist()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("overlay", ["ring", "tree", "central server", "Gozo"])
 def test_times_equal_max_plus_products(overlay):
@@ -133,7 +132,7 @@ STRATEGIES = [
 ]
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "params"), STRATEGIES)
 def test_order_of_tables_and_graph_changes_no_time(name, params):
     rng = np.random.default_rng(list(f"{name}{params}".encode()))
@@ -146,7 +145,6 @@ def test_order_of_tables_and_graph_changes_no_time(name, params):
     assert measure(build_links(reordered), name, params, graph) == measure(build_links(speeds), name, params) > 0
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["LocalAndGossip", "FedAvg", "AllReduce"])
 def test_order_of_clients_changes_no_time(name):
@@ -154,7 +152,7 @@ def test_order_of_clients_changes_no_time(name):
     assert measure(links, name, clients=sorted(SITES)) == measure(links, name, clients=None)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "params"), [case for case in STRATEGIES if case.id not in ("ADPSGD", "FedBuff")])
 @pytest.mark.parametrize("overlap", [False, True])
 def test_slower_link_never_shortens_a_run(name, params, overlap):
@@ -179,7 +177,6 @@ def test_slower_link_never_shortens_a_run(name, params, overlap):
     assert times[0] > 0
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["LocalThenGossip", "PushSum", "Median", "RandomParticipation"])
 def test_drops_free_no_uplink(name):
     params = {"probability": 1.0} if name == "RandomParticipation" else {}
@@ -195,7 +192,7 @@ class ByPosition:
         return np.arange(N) / 4
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "links",
     [
@@ -222,7 +219,6 @@ class Jitter:
 SWAPPED = ["Bern", "Oslo", *SITES[2:]]
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("options", "owners"),
     [
@@ -243,7 +239,6 @@ def test_positions_warn_only_if_the_order_changes_the_links(options, owners):
     assert all(owners in text and "names" in text for text in told)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("clients", "graph", "expected"),
@@ -290,7 +285,7 @@ RESPELLED = DISTANCES.rename(index={"Kiel": "KEL"}, columns={"Kiel": "KEL"})
 CLIQUE_FIRST = gs.network.Schedule([[0, nx.complete_graph(sorted(SITES))], [ROUNDS, LINE]])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("table", "options", "hops", "warning"),
     [
@@ -331,7 +326,6 @@ def test_array_with_an_empty_diagonal_trains():
     assert train(Links(latency=PerEdge(NEIGHBORS.to_numpy())), topology="path").last["sim_time"] == ROUNDS / 8
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("table", "options", "message"),
     [
@@ -355,7 +349,6 @@ def test_unknown_server_site_is_an_error(server):
         probe(plan_run(Links(latency=PerEdge(DISTANCES), server=server), "FedAvg"))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("headings", "warns"), [("V1 V2 V3 V4 V5", False), ("vm3 vm1 vm7 vm2 vm9", True)])
 def test_table_with_other_headings_is_paired_by_position(headings, warns):
     run = plan_run(Links(latency=PerEdge(pd.DataFrame(DISTANCES.to_numpy(), columns=headings.split()))))
@@ -434,7 +427,6 @@ class Unclaimed:
         nodes.X[:] = mix.to_server(nodes.X, np.ones(N, bool)) if self.has_server else mix(nodes.X)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_server", [False, True])
 def test_own_strategy_is_warned_about_the_diagonal_only_with_a_server(has_server):
     run = plan_run(Links(latency=PerEdge(DISTANCES + 1e-3)), f"{__name__}.Unclaimed", {"has_server": has_server})

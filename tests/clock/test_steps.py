@@ -37,7 +37,7 @@ def trace_run(method, workflow, **settings):
     return run, hashlib.sha256(json.dumps(trace).encode()).hexdigest()[:12]
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("method", DIGESTS)
 def test_rounds_steps_and_batches_stay(method, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(PAPERS_FOLDER)

@@ -9,7 +9,6 @@ import torch
 from gossipsim.compression.bit_packing import count_packed_bytes, pack_bits, unpack_bits
 
 
-@pytest.mark.sampled(11)
 @pytest.mark.parametrize("width", range(1, 17))
 @pytest.mark.parametrize("count", [1, 7, 8, 9, 64, 1001])
 def test_pack_and_unpack_round_trip(width: int, count: int) -> None:

@@ -121,7 +121,7 @@ def _fixed_point(graph: str, gamma: float) -> Array:
     return np.linalg.solve(np.eye(N * D) - W @ (np.eye(N * D) - ETA * H), ETA * W @ Hb).reshape(N, D)
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "graph"), [*((name, "ring") for name in COMPRESSORS), ("top 4", "star"), ("QSGD, blocks", "star")]
 )
@@ -146,7 +146,7 @@ def test_trajectory_with_local_steps(name: str, tau: int, tmp_path: Path) -> Non
     assert np.abs(found - np.stack(_recursion(name, "star", gamma, 100, tau))).max() <= 1e-10
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "tolerance"), [("float64", 1e-12), ("float32", 1e-5)])
 def test_mixing_first_changes_the_order_but_not_the_cost(dtype: str, tolerance: float, tmp_path: Path) -> None:
     spec, _, gamma = COMPRESSORS["top 4"]
@@ -188,7 +188,7 @@ class _Gossip:
         return float((self.nodes.X - self.nodes.rows("known")).square().sum())
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @compressors
 def test_exchanges_keep_the_mean_and_reach_it(name: str, tmp_path: Path) -> None:
     spec, _, gamma = COMPRESSORS[name]
@@ -233,7 +233,6 @@ def test_layout_and_recorded_bytes(tmp_path: Path) -> None:
     assert len({one["params_sha256"] for one in prints[0]}) == len(COMPRESSORS)
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @compressors
 def test_one_node_matches_the_plain_optimizer_bitwise(name: str, tmp_path: Path) -> None:
@@ -273,7 +272,6 @@ def _theory(graph: str, delta: float) -> float:
     return float(rho**2 * delta / (16 * rho + rho**2 + 4 * beta**2 + 2 * rho * beta**2 - 8 * rho * delta))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.parametrize(("spec", "delta"), [(_spec("Identity"), 1.0), (_spec("TopK", k=4), 1 / 3)])
 def test_the_proved_gamma_has_the_proved_rate(spec: dict[str, Any], delta: float, graph: str, tmp_path: Path) -> None:
@@ -287,7 +285,6 @@ def test_the_proved_gamma_has_the_proved_rate(spec: dict[str, Any], delta: float
         assert gossip.consensus + gossip.behind <= (1 - rho**2 * delta / 82) ** t * first
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "safe", "too_large"),

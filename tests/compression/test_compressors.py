@@ -40,7 +40,6 @@ def _error(compressor: Compressor, row: torch.Tensor, draws: int = 200) -> np.nd
     return np.array([float((e * e).sum() / (row.double() * row.double()).sum()) for e in differences])
 
 
-@pytest.mark.sampled(8)
 @compressors
 @pytest.mark.parametrize("seed", [0, 1, 2])
 def test_compressors_match_numpy_references(name: str, seed: int) -> None:
@@ -52,7 +51,7 @@ def test_compressors_match_numpy_references(name: str, seed: int) -> None:
     assert torch.equal(ours.get_state(), theirs.get_state())
 
 
-@pytest.mark.sampled(24)
+@pytest.mark.slow
 @compressors
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize(
@@ -95,7 +94,7 @@ def test_payload_sizes_match_known_values() -> None:
     assert TopK(k=3).nbytes(2**31, 4, []) == 3 * (4 + 8)  # the indices no longer fit into int32
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @compressors
 @pytest.mark.parametrize(
     ("kind", "scale"), [("Gaussian", 1.0), ("Gaussian", 1e30), ("one entry", 1e-30), ("equal", 1e30), ("graded", 1e-30)]
@@ -177,7 +176,6 @@ def test_qsgd_is_unbiased(levels: int) -> None:
     assert np.abs(_z(scaled, row)).max() > 4.5
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("unbiased", [True, False])
 def test_rand_k_is_unbiased_if_requested(unbiased: bool) -> None:
@@ -228,7 +226,7 @@ def test_fraction_is_rounded_to_the_nearest_count() -> None:
     assert [TopK(0.07).nbytes(d, 4, []) // 8 for d in (1, 7, 8, 100, 107, 108)] == [1, 1, 1, 7, 7, 8]
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.slow
 @compressors
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
@@ -243,7 +241,6 @@ def test_compressors_propagate_non_finite_values(name: str, bad: float, dtype: t
     assert not compress(torch.full((D,), bad, dtype=dtype), compressor, SHAPES, _stream()).isfinite().all()
 
 
-@pytest.mark.sampled(8)
 @compressors
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_bits_do_not_depend_on_the_address(name: str, dtype: torch.dtype) -> None:

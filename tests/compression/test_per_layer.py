@@ -189,7 +189,6 @@ def make_config(strategy: str, **params):
     return config
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("law", [testing.resume, testing.traffic, testing.own_loop])
 @pytest.mark.parametrize(

@@ -88,7 +88,6 @@ def read(path, samples, nodes):
     return FromFile(path)(torch.zeros(samples), nodes, STREAM)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("suffix", SUFFIXES)
 @settings(max_examples=10, deadline=None)
 @given(nodes=st.integers(1, 12), more=st.lists(st.integers(0, 11), max_size=30), seed=st.integers(0, 9))

@@ -30,7 +30,6 @@ def stream(seed: int = 0) -> torch.Generator:
     return generator(seed, None, "partition")
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("partition", PARTITIONS, ids=repr)
 @settings(max_examples=20, deadline=None)
 @given(samples=st.integers(40, 300), classes=st.integers(1, 7), nodes=st.integers(1, 10), seed=st.integers(0, 9))
@@ -193,7 +192,6 @@ def test_partitions_with_several_targets_per_sample():
     assert sum(len(shard) for shard in QuantitySkew(1.0, min_samples=1)(labels, 2, stream())) == 20
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "partition", [*(p for p in PARTITIONS if p not in UNEQUAL), ClassesPerNode(1), QuantitySkew(9.0)], ids=repr
 )

@@ -32,7 +32,6 @@ def parts(partition: Any, **options: Any) -> Parts:
     return Parts(plan(config(partition, **options)).runs[0])
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("partition", [SHIFT, BY_COLUMN], ids=["FeatureShift", "ByColumn"])
 def test_partitions_obey_the_layout_law(partition: Any) -> None:

@@ -17,7 +17,6 @@ def read(path, samples=7):
     return [shard.tolist() for shard in FromFile(str(path))(torch.zeros(samples), 3, torch.Generator())]
 
 
-@pytest.mark.sampled(5)
 @pytest.mark.parametrize("clients", [[0, 1, 2], [1, 2, 10], ["c1", "c2", "c10"], ["Site #1", "Site #2", "Site #3"]])
 @pytest.mark.parametrize(
     ("header", "row"),

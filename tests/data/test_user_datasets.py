@@ -152,7 +152,6 @@ def test_runs_accept_every_encoding_of_classes(kind: str, tmp_path: Path) -> Non
     assert "val_loss" in run.history[-1] or kind != "split"
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("config", "message"),
     [

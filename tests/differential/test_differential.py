@@ -99,7 +99,7 @@ def compare_with_loop(choice, script, run):
     return run.timing[0]["engine"].partition(":")[0]
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("seed", range(200))
 def test_train_equals_plain_pytorch(seed, tmp_path, monkeypatch):

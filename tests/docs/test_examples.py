@@ -46,7 +46,6 @@ WITH_PYTHON = [page for page in PAGES if any(block.language == "python" for bloc
 WITH_PYTHON.remove(ROOT / "docs" / "results.md")  # it continues another page; test_study.py runs both
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("error:.*no effect")
 @pytest.mark.parametrize("page", WITH_PYTHON, ids=name_page)

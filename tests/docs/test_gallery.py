@@ -70,7 +70,6 @@ def test_script_has_its_page(script: Path) -> None:
     assert f"/{script.stem}.png){question}]({script.stem}.md)" in (PAGES / "index.md").read_text()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("error:.*no effect")
 @pytest.mark.filterwarnings("ignore:.*did not converge")

@@ -77,7 +77,7 @@ def test_accumulated_steps_on_mapped_shards_equal_a_plain_loop(monkeypatch):
     assert results.runs[0].value("tokens_seen") == 3 * 64
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "optimizer",
     [
@@ -119,7 +119,6 @@ def test_tokens_are_a_cost_of_texts_only():
         other.to_markdown(metrics=["tokens_seen"])
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("model", "options", "is_lowered"),
     [
@@ -137,7 +136,7 @@ def test_scion_takes_the_rate_of_a_transformer(model, options, is_lowered):
     assert optimizer.param_groups[0]["lr"] == (2**-12 if is_lowered else 2**-8)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "params"),
     [
@@ -154,7 +153,7 @@ def test_rate_of_scion_is_stored_unless_a_schedule_replaces_it(schedule, params)
     assert [run.spec["optimizer"]["params"] for run in results.runs] == [params, params]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Muon", "Scion", "UnconstrainedScion", "SGD", "Adam", "AdamW"])
 def test_defaults_lower_the_loss(name):
     """The other built-in optimizers need a set or a regularizer, so they have no defaults."""
@@ -166,7 +165,6 @@ def test_defaults_lower_the_loss(name):
         assert run.last["train_loss"] < run.history[0]["train_loss"]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("trainer", "message"),
     [
@@ -184,7 +182,7 @@ def test_conventions_get_a_warning_before_training(trainer, message):
     assert sum(message in text for text in texts) == 1 if message else not texts
 
 
-@pytest.mark.sampled(1, slow=3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "trainer", "remedy"),
     [

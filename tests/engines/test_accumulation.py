@@ -98,7 +98,7 @@ def _after(experiment: dict[str, Any], accumulate: int) -> tuple[Tensor, Tensor]
     return nodes.grad(), nodes.losses()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [2, 3, 9])
 @pytest.mark.parametrize(
     "experiment",

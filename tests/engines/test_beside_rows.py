@@ -153,7 +153,6 @@ def test_buffers_created_during_the_run_are_restored() -> None:
     assert torch.equal(first.engine.buffers()[4]["last"], second.engine.buffers()[4]["last"])
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("init", ["same", "independent"])
 def test_runs_with_buffers_resume(init: str) -> None:

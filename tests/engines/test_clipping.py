@@ -136,7 +136,6 @@ def test_a_shortcut_is_compared_with_the_loop_over_samples(shortcut, cls, matche
     assert torch.equal(torch.get_rng_state(), state)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", [TwoNames, MasksGradient, KeepsWeightInList])
 def test_a_private_run_descends_along_the_clipped_gradients_of_plain_pytorch(cls):

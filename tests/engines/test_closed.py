@@ -129,7 +129,7 @@ def _table(loss: str, kind: str = "Table") -> dict[str, Any]:
     return {"class": f"{__name__}.{kind}", "params": {"loss": loss}}
 
 
-@pytest.mark.sampled(1, slow=26)
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("batch_size", [1, 7, None])
 @pytest.mark.parametrize(
@@ -160,7 +160,6 @@ def test_closed_form_gradients_equal_autograd(problem: tuple[Any, Any], batch_si
     torch.testing.assert_close(closed.losses(), loop.losses(), rtol=tolerance, atol=0)
 
 
-@pytest.mark.sampled(0, expensive=["task1-*"])
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [SGD, MOMENTUM, PROJECTED, "torch.optim.Adam"])
 @pytest.mark.parametrize("task", [NOISY, LOGISTIC])
@@ -205,7 +204,6 @@ def test_fused_descend_equals_grad_and_apply_bitwise(task: Any, model: Any, dtyp
     assert torch.equal(one.X, two.X)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "config",

@@ -116,7 +116,6 @@ def test_edits_of_other_sets_and_projections_keep_the_kernels(monkeypatch):
     assert edits.find_edited_oracle(build_optimizer()) is None
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("owner", "name"),
     [

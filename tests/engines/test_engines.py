@@ -70,7 +70,7 @@ SCHEDULED = SGD | {
 }
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "config",
     [
@@ -105,7 +105,6 @@ def test_stacked_run_equals_the_loop(config: dict[str, Any], strategy: str, tmp_
     _assert_same_run(config | {"strategy": f"gossipsim.strategies.{strategy}"}, tmp_path)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("config", "reason"),
     [
@@ -127,7 +126,6 @@ def test_stacked_nodes_are_refused_with_a_reason(config: dict[str, Any], reason:
         _nodes(config)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["SGD", "Adam", "Adagrad"])
 @pytest.mark.parametrize("flags", [{"foreach": True}, {"foreach": False}, {"maximize": True}])
 def test_stacked_nodes_follow_optimizer_flags(name: str, flags: dict[str, bool]) -> None:

@@ -94,7 +94,7 @@ def _parameters(config: dict[str, Any], folder: Path) -> np.ndarray[Any, Any]:
     return np.append(run.parameters(), losses)
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model",
     ["gossipsim.models.MLP", RESNET, "gossipsim.models.CNN", f"{MODULE}.LeNet", f"{MODULE}.layers"],
@@ -108,7 +108,6 @@ def test_runs_equal_those_of_the_loop(model: Any, strategy: str, tmp_path: Path)
     np.testing.assert_allclose(fast, _parameters(config, tmp_path / "loop"), rtol=1e-7, atol=1e-9)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "optimizer"),
@@ -125,7 +124,6 @@ def test_results_do_not_depend_on_the_number_of_processes_or_on_interruptions(mo
     testing.resume(config, hosted=((1, "fast"), (2, "fast"), (1, "fast")))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [DROPOUT, RESNET])
 def test_fast_equals_the_loop_with_label_smoothing_and_mixup(model, tmp_path):
@@ -138,7 +136,6 @@ def test_fast_equals_the_loop_with_label_smoothing_and_mixup(model, tmp_path):
     testing.degenerate(_config(model, **recipe))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("model", "loss"), [(layers, None), (LeNet(), nn.CrossEntropyLoss())])
 def test_the_models_of_scripts_are_compiled(model, loss, tmp_path, monkeypatch):
@@ -208,7 +205,6 @@ for name in LAYERS:
     subprocess.run([sys.executable, "-c", script], cwd=Path(__file__).parents[2], check=True)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("task", "outputs"), [(OwnLoss, 3), (Ridge, 1)])
 def test_fast_equals_the_loop_for_other_losses(task, outputs):
     fast, loop = (build_nodes(partial(_mlp, outputs), engine, task=task) for engine in ("fast", "loop"))
@@ -218,7 +214,6 @@ def test_fast_equals_the_loop_for_other_losses(task, outputs):
     torch.testing.assert_close(fast.losses().float(), loop.losses().float())
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("optimizer", "max_norm"),
     [
@@ -334,7 +329,6 @@ def test_faster_kernels_agree_with_pytorch(layer, shape, dtype, rounding):
         assert (a - b).norm() <= rounding * b.norm()
 
 
-@pytest.mark.sampled(0, expensive=["dtype0-5e-06-shape0", "dtype1-1e-14-shape0"])
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", [(19, 16, 7, 8), (2, 48, 30, 41), (17, 128, 8, 7)])
 @pytest.mark.parametrize(

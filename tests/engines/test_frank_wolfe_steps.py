@@ -36,7 +36,7 @@ def draw_gradients(like):
     return [0 * like, noise[1].round(), few, noise[2], 1e-35 * noise[3], noise[4], 1e6 * noise[5], noise[6]]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @each_set
 @each_option
 def test_given_gradients_move_a_row_like_an_optimizer_of_its_own(constraint, options):
@@ -55,7 +55,7 @@ def test_given_gradients_move_a_row_like_an_optimizer_of_its_own(constraint, opt
         assert_same_bits(nodes.X[2], nn.utils.parameters_to_vector(parameters).detach())
 
 
-@pytest.mark.sampled(1, slow=17)
+@pytest.mark.slow
 @each_set
 @each_option
 @pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.float64, marks=pytest.mark.slow)], ids=str)
@@ -72,7 +72,7 @@ def test_local_steps_leave_the_same_rows_and_states(constraint, options, dtype, 
     assert_same_bits(read_states(compiled), read_states(plain))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @each_set
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
 def test_a_gradient_that_is_not_finite_spoils_only_its_row(constraint, value, monkeypatch):
@@ -86,7 +86,6 @@ def test_a_gradient_that_is_not_finite_spoils_only_its_row(constraint, value, mo
     assert_same_bits([compiled.X, read_states(compiled)], [plain.X, read_states(plain)])
 
 
-@pytest.mark.sampled(1)
 @each_set
 def test_the_state_of_the_plain_step_resumes(constraint, monkeypatch):
     plain = build_plain_nodes(monkeypatch, constraint, {})
@@ -100,7 +99,6 @@ def test_the_state_of_the_plain_step_resumes(constraint, monkeypatch):
     assert_same_bits(compiled.X, plain.X)
 
 
-@pytest.mark.sampled(2)
 @each_set
 def test_ordinary_gradients_need_no_oracle_of_pytorch(constraint, monkeypatch):
     nodes = build_nodes(constraint, {})

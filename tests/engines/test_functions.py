@@ -78,7 +78,6 @@ def minimize(folder, engine, arguments):
     return (records, json.loads(history.with_name("summary.json").read_text())), choice.partition(":")[0]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_records_equal_those_of_the_loop(name, tmp_path):
@@ -87,7 +86,6 @@ def test_records_equal_those_of_the_loop(name, tmp_path):
     assert engine == "functions"
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engines", [("auto", "loop"), ("loop", "auto")])
 def test_a_run_resumes_in_the_other_engine(engines, monkeypatch):

@@ -56,7 +56,7 @@ def assert_close_runs(run, plain):
     np.testing.assert_allclose(*([record["train_loss"] for record in r.history] for r in (run, plain)), rtol=1e-5)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"eval_every": 8}, {"seeds": [0, 1]}], ids=["evaluated", "between", "seeds"])
 @pytest.mark.parametrize(
     ("engine", "make_loss"), [("closed", weigh_module), ("fast", weigh_module), ("fast", smooth_partial)]
@@ -84,7 +84,6 @@ def test_the_evaluation_after_a_changed_variable_equals_that_of_the_loop(monkeyp
     assert_close_runs(run, train_scaled(engine="loop"))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("engine", ["stacked", "fast"])
 def test_a_global_hook_for_one_evaluation_keeps_the_engine(engine):
     """As when a callback counts the operations of a forward pass."""

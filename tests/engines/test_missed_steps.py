@@ -49,7 +49,6 @@ def train(nodes, before_round=lambda _: None):
     return [nodes.X, nodes.losses(), nodes.gradient_evals, nodes.engine.sample_gradients, nodes.state_bytes()]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_shared_model_has_the_bits_of_a_model_per_node(name):
@@ -84,7 +83,6 @@ def make_config(name, **strategy):
     return helpers.config(helpers.DIGITS, model, STORED_OPTIMIZERS[name], nodes=5, trainer=trainer, strategy=fedavg)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", STORED_OPTIMIZERS)
 def test_local_epochs_do_not_depend_on_the_number_of_processes_or_on_interruptions(name):

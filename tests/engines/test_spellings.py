@@ -53,7 +53,6 @@ def compare_with_loop(engine="auto", spread=0.3, **options):
     return nodes
 
 
-@pytest.mark.sampled(0, expensive=["softplus-dtype0", "softplus-dtype1", "softmax-dtype0", "softmax-dtype1"])
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", SPELLINGS)
@@ -62,7 +61,6 @@ def test_spellings_are_compiled_or_name_their_obstacle(name, dtype):
     assert UNCOMPILED.get(name, "fast: compiled layers") in nodes.engine_choice
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("method", "reason"),
     [
@@ -99,7 +97,7 @@ def test_branches_with_different_layouts_are_compiled():
     assert compare_with_loop(model=branches, shape=IMAGE).compiled is not None
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "method",
     [
@@ -166,7 +164,7 @@ def test_binary_cross_entropy_of_a_saturated_sigmoid_has_the_gradient_of_pytorch
     torch.testing.assert_close(nodes.grad(at), loop.grad(at), rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("head", [nn.Sigmoid, partial(nn.Softmax, dim=1)])
 @pytest.mark.parametrize("logit", [-88.0, -95.0, -160.0])
 def test_tiny_probabilities_have_the_binary_cross_entropy_of_pytorch(head, logit):
@@ -244,7 +242,7 @@ def train_one_step(tutorial, engine):
     return run, start - end
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TUTORIALS)
 @pytest.mark.filterwarnings("ignore:Using a target size", "ignore:Implicit dimension choice")
 def test_a_run_of_a_tutorial_has_the_step_and_the_losses_of_the_loop(name, tmp_path, monkeypatch):

@@ -82,7 +82,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [linear, mlp])
 @pytest.mark.parametrize("reason", CHANGES)
 def test_changes_by_the_optimizer_function_run_in_the_loop(model, reason):
@@ -158,14 +158,13 @@ PER_NODE = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "engine"), [(linear, "loop"), (mlp, "fast")])
 @pytest.mark.parametrize("case", PER_NODE)
 def test_optimizers_that_depend_on_their_node_are_not_shared(model, engine, case):
     assert compare_with_loop(model=model, **PER_NODE[case])[0].startswith(engine)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("loop_only", [None, "nodes miss steps"])
 def test_trial_rejects_a_wrong_step_kernel(loop_only, monkeypatch):
     monkeypatch.setattr(CompiledStep, "_prepare_sgd", lambda *_: [-0.1, 0, 0, 0])
@@ -242,7 +241,6 @@ class LossWithBuffer(nn.CrossEntropyLoss):
         return super().forward(output, target) / (1 + (self.calls.add_(1) > 15))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("loss", [loss_with_list, loss_with_iterator, LossWithBuffer])
 def test_losses_with_state_run_in_the_loop_without_a_trial(loss):
     assert compare_with_loop(loss=loss)[0].startswith("loop: the loss")
@@ -281,14 +279,13 @@ def test_seeds_with_equal_layers_share_their_network():
     assert first is second is not None
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("settings", [{}, {"clip_grad_norm": 1.0}])
 def test_nodes_with_different_layers_run_in_the_loop(settings):
     engine, _ = compare_with_loop(model=random_dropout, init="independent", **settings)
     assert "the models of the nodes differ" in engine
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layer", "engine"),
     [
@@ -309,7 +306,6 @@ class GlobalDropout(nn.Module):
         return functional.dropout(x, RATE, self.training)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("settings", [{}, {"clip_grad_norm": 1.0}])
 def test_a_changed_global_variable_switches_to_the_loop(settings, monkeypatch):
     def raise_rate(nodes):
@@ -320,7 +316,6 @@ def test_a_changed_global_variable_switches_to_the_loop(settings, monkeypatch):
     assert last == "loop: the model reads the variable RATE, which has changed (from step 3)"
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("model", [linear, mlp])
 def test_a_global_hook_switches_to_the_loop(model, request):
     def register_hook(nodes):
@@ -331,7 +326,6 @@ def test_a_global_hook_switches_to_the_loop(model, request):
     assert build_nodes("auto", model).engine_choice.startswith("loop: there are global hooks")
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("change", [nn.Module.eval, lambda model: model.append(nn.Tanh()), None])
 def test_a_strategy_can_change_the_model_of_a_compiled_node(change):
     def change_model(nodes):
@@ -379,7 +373,6 @@ def late_noise():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 8), Late(add_noise), nn.Linear(8, 10))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("after", [1, 6])
 @pytest.mark.parametrize(("model", "augment"), [("pooled", f"{__name__}.RareCrop"), ("late_noise", None)])

@@ -96,7 +96,6 @@ def test_subclass_and_edit_of_another_task_do_not_count(monkeypatch):
     ],
 )
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=2)
 def test_edited_loss_is_recorded(problem, owner, name, monkeypatch):
     unedited = train(problem, engine="loop")
     add_offset(owner, name, monkeypatch)
@@ -108,7 +107,6 @@ def test_edited_loss_is_recorded(problem, owner, name, monkeypatch):
 
 @pytest.mark.parametrize("engine", ["auto", "fast"])
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=2)
 def test_edit_that_acts_after_the_start_is_trained_and_evaluated(engine, monkeypatch):
     def flood(self, output, target):
         return (functional.cross_entropy(output, target) - 1).abs() + 1
@@ -139,7 +137,6 @@ def test_requested_closed_form_names_the_edit(monkeypatch):
     ],
 )
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=2)
 def test_edited_metric_is_recorded_and_training_keeps_its_bits(problem, owner, name, result, monkeypatch):
     unedited = train(problem)
     monkeypatch.setattr(owner, name, lambda *_: result)
@@ -158,7 +155,6 @@ def test_edited_perplexity_is_kept_on_a_large_set(monkeypatch):
     assert "averaged over parts" in str(run.summary)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("owner", "name"), [(tasks.FunctionTask, "loss_fn"), (NodeObjective, "__call__")])
 def test_minimize_follows_an_edited_loss(owner, name, monkeypatch):
     original = getattr(owner, name)
@@ -184,7 +180,7 @@ def test_added_regularizer_is_an_edit(monkeypatch):
     assert find_edited_loss(tasks.QuadraticTask()) == "QuadraticTask.regularizer"
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("regularizer", [None, lambda model: 0])
 @pytest.mark.parametrize("problem", ["logistic", "table"])
 def test_assigned_regularizer_has_no_closed_form(problem, regularizer):

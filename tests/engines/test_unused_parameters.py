@@ -69,7 +69,6 @@ STEPS: dict[str, Callable[[Nodes], None]] = {
 }
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [MOMENTUM, ADAMW], ids=["momentum", "AdamW"])
 @pytest.mark.parametrize(("model", "engine"), [("Experts", "loop"), ("InTurn", "loop"), ("InTurn", "stacked")])
@@ -101,7 +100,6 @@ def test_models_that_draw_random_numbers_are_not_stacked() -> None:
         nodes.descend()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking", "AllReduce"])
 def test_unused_parameters_are_restored_on_resume(strategy: str) -> None:

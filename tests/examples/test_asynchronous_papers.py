@@ -44,7 +44,6 @@ def test_strategy_has_the_iterates_of_its_authors(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("file", "name"), ASYNCHRONOUS.items())
 def test_bits_survive_other_processes_and_a_resume(file, name):
     links = spec("Links", compute=spec("LogNormal", median=1.0, sigma=0.5), latency=0.1)

@@ -34,7 +34,6 @@ def read_runs(results, strategy, optimizer="SGD"):
     return sorted(results.winners.where(strategy=strategy, optimizer=optimizer).runs, key=lambda run: run.seed)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("name", "methods", "starts", "seeds"), [("strategies_mnist", 32, 12 * 4, 10), ("strategies_shakespeare", 14, 3, 5)]
 )
@@ -80,7 +79,6 @@ def test_findings_on_images_follow_from_the_runs(stored):
         assert stats.ttest_rel(ours, theirs).pvalue < 0.03
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.usefixtures("data_root")
 @pytest.mark.filterwarnings("ignore:.*(different versions|select)")
 @pytest.mark.parametrize("kind", ["strategy", "optimizer"])

@@ -37,7 +37,6 @@ def compare(first, second):
     return round((first - second).mean(), 1), stats.ttest_rel(first, second).pvalue < 0.05
 
 
-@pytest.mark.sampled(0, expensive=["equal_time-36", "equal_time_controls-21", "sparse_mnist-13"])
 @pytest.mark.parametrize(
     ("name", "cells"),
     [
@@ -75,7 +74,6 @@ def test_no_winner_is_at_an_edge_that_could_move(name):
             assert read_best("equal_time_controls", links=links, **control).mean() < winner.mean()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("links", ["even", "jitter", "regions"])
 def test_direct_mean_is_the_fastest_collective(links):
     model = build(load("equal_time").winners.where(links=links).runs[0].spec["network"]["links"])

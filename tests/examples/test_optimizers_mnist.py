@@ -40,7 +40,6 @@ def test_archives_are_found_by_name_and_are_small():
         gs.load("builtin:quickstart")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_archive_is_the_whole_experiment_of_its_file(name, stored):

@@ -114,7 +114,6 @@ def test_every_file_is_tested_and_listed() -> None:
     assert [name for name in names if f"({name}.py)" not in (FOLDER / "README.md").read_text()] == []
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @each_method
 def test_strategy_equals_its_recursion(method: Method, tmp_path: Path) -> None:
@@ -134,7 +133,6 @@ def test_strategy_equals_its_recursion(method: Method, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("part", range(4))
 def test_strategies_give_the_same_bytes_on_one_two_and_all_processes(part: int, tmp_path: Path) -> None:
     methods = METHODS[part::4]
@@ -161,7 +159,6 @@ EXCEPTIONS = {
 """Laws, and the methods to which they do not apply."""
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @each_method
 def test_check_skips_the_laws_that_do_not_apply(method: Method) -> None:
@@ -175,7 +172,6 @@ def test_check_skips_the_laws_that_do_not_apply(method: Method) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("law", "method"),
     [
@@ -189,7 +185,6 @@ def test_strategy_obeys_the_law(law: str, method: Method) -> None:
     testing.laws.LAWS[law](build_config(method.spec, noisy=True))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "method",

@@ -18,7 +18,7 @@ def stored():
     return gs.load("builtin:which_graph")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "topology", "collective"),
     [

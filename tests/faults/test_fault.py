@@ -46,7 +46,6 @@ def test_invalid_faults_are_reported(fault: dict[str, Any], where: str, expected
     assert error.startswith("c.json:")
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -140,7 +139,7 @@ def test_corrupt_fault_damages_the_named_file(tmp_path: Path, untouched: dict[st
     assert files(run) == untouched
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("name", ["history", "steps", "nodes", "timing"])
 @pytest.mark.filterwarnings("ignore:.*jsonl is damaged")  # the fault that the test injects

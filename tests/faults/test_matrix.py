@@ -106,7 +106,7 @@ MATRIX = [
 ]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "mode"), MATRIX)
 @pytest.mark.parametrize("entrance", ["file", "script"])
 def test_each_fault_has_the_expected_outcome_in_each_mode(
@@ -209,7 +209,6 @@ def test_single_process_continues_after_being_stopped(scene: Scene, untouched: d
     assert files(scene.result()) == untouched
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["one process", "forked"])
 @pytest.mark.parametrize("times", [1, 2])

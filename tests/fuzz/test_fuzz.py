@@ -169,7 +169,6 @@ def hunt(corpus: Corpus, numbers: range, watch: Watch, say: Callable[[str], None
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("numbers", [range(first, first + 50) for first in (0, 50, *range(1000, 1400, 50))], ids=str)
 def test_mutants(corpus: Corpus, data_root: Path, numbers: range) -> None:
     """In a fork, because an audit hook cannot be removed and would slow down all later tests."""

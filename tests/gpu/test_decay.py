@@ -9,7 +9,6 @@ from tests.helpers import spec
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("engine", ["loop", "stacked"])
 def test_dmsgd_equals_the_momentum_of_sgd_and_does_not_wait(engine, gpu):
     def start_with(momentum):

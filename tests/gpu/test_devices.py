@@ -41,7 +41,6 @@ ORDINARY_CALLS = {
 }
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("call", ORDINARY_CALLS)
 def test_ordinary_call_equals_plain_pytorch(gpu, call):
@@ -84,7 +83,7 @@ def build_code(kind, place, model, monkeypatch):
     }[kind]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @PLACES
 @pytest.mark.parametrize(
     "kind",
@@ -125,7 +124,7 @@ def test_errors_about_devices_name_the_remedy(gpu):
     assert ".to(x.device)" in run.error["message"]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @PLACES
 @pytest.mark.parametrize("start", ["cpu", "cuda"])
 @pytest.mark.parametrize("form", ["closure", "data", "gradient", "prox", "box"])

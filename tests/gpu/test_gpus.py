@@ -110,7 +110,7 @@ def _run(config: dict[str, Any], folder: Path, device: str = "cuda", **how: Any)
     return results
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.slow) for name in CASES]
 )
@@ -215,7 +215,7 @@ def test_fake_gpu_follows_the_rules_for_memory_kernels_and_optimizers() -> None:
             assert kernels.count == expected
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("part", range(3))
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "AllReduce", "FedAvg"])
 @pytest.mark.usefixtures("four")

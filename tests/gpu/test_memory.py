@@ -40,7 +40,6 @@ def test_auto_takes_the_loop_if_only_that_fits():
     assert "may not fit into the GPU's memory" in train(5.5).timing[0]["engine"]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "optimizer"), [("MoTEF", AMSGRAD), ("GradientTracking", "Scion")])
 def test_largest_methods_fit_as_soon_as_auto_stacks(strategy, optimizer):

@@ -42,7 +42,6 @@ def draw(*shape, seed=0):
     return torch.randn(shape, generator=torch.Generator().manual_seed(seed), dtype=torch.float64)
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", ORACLES)
 def test_an_oracle_has_the_values_of_the_cpu_and_the_same_kernels_for_any_number_of_rows(name, gpu):
     one = ORACLES[name]
@@ -55,7 +54,7 @@ def test_an_oracle_has_the_values_of_the_cpu_and_the_same_kernels_for_any_number
     assert count(partial(one.lmo, rows[0]), gpu)[1] == waits
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MATRICES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_matrix_oracles_are_feasible_and_optimal_for_difficult_spectra(name, dtype, gpu):
@@ -96,7 +95,7 @@ def stack(name, model, rows, device):
     return optimizer, parameters
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_step_has_the_values_of_the_cpu_and_the_same_kernels_for_any_number_of_nodes(name, gpu):
     model = nn.Sequential(nn.Conv2d(2, 3, 2), nn.Flatten(), nn.Linear(3, 9), nn.Linear(9, 2)).double()
@@ -111,7 +110,6 @@ def test_a_step_has_the_values_of_the_cpu_and_the_same_kernels_for_any_number_of
     torch.testing.assert_close([p.cpu() for p in parameters], expected)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "max_kernels", "waits"), [("nuclear", 2000, 0), ("Scion", 1100, 21)])
 def test_counts_of_a_step_of_resnet_20_with_16_nodes(name, max_kernels, waits, gpu):
@@ -123,7 +121,6 @@ def test_counts_of_a_step_of_resnet_20_with_16_nodes(name, max_kernels, waits, g
     assert counts[1] == waits
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("k", [1, 3, 12])
 def test_k_support_ball_has_the_values_of_the_cpu(k, gpu):
     ball = KSupportBall(2.0, k)

@@ -16,7 +16,7 @@ COMPRESSOR_WAITS = {"CHOCO": {"nonzero"}, "quantization": {"to"}}
 """As in the simulator, top-k reads the number of ties, and QSGD copies its random numbers from the CPU."""
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.usefixtures("gpu")
 def test_one_node_equals_cpu_and_never_waits(case: str) -> None:
@@ -24,7 +24,6 @@ def test_one_node_equals_cpu_and_never_waits(case: str) -> None:
     assert set(outcome.waits) <= COMPRESSOR_WAITS.get(case, set())
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("group_kind", "ranks"),

@@ -79,7 +79,6 @@ def test_model_file_may_use_cuda_on_import(driver):
     assert devices("c.json") == {"cuda:0"}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
@@ -141,7 +140,6 @@ def test_samples_that_do_not_fit_stay_on_the_host(monkeypatch):
     assert [read([3]).tolist() for read in made] == [[[6, 7]]]
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("options", "gpus"), [("", 1), ("--processes 2", 2), ("--gpus 3", 3), ("--device cpu", None)])
 def test_slurm_jobs_ask_for_their_gpus(options, gpus, monkeypatch):
     asked = []
@@ -171,7 +169,6 @@ def test_gpu_benchmark_reports_positive_figures(driver):
     assert [figure.value > 0 for figure in figures.values()] == [True] * 3
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [small.cross_entropy, None])
 def test_loaders_and_optimizer_objects_follow_the_model_to_the_gpu(gpu, step):
@@ -212,7 +209,6 @@ def test_outputs_are_recognized_as_scores_if_the_loss_has_weights_on_the_gpu(gpu
     assert expects_scores(task, torch.zeros(2, 3).cuda(), torch.tensor([0, 1]).cuda())
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [moving_step, None])
 def test_workers_of_a_loader_feed_the_gpu(gpu, step):

@@ -94,7 +94,6 @@ CASES = {
 }
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("case", CASES)
 def test_stacked_run_equals_the_loop(case):
     auto, loop = (train(engine=engine, **CASES[case]()) for engine in ("auto", "loop"))
@@ -110,7 +109,6 @@ def test_loop_remains_for_own_generators_and_mostly_unequal_batches():
     assert "differ in size in most steps" in get_engine(train(DataLoader(Images(14), 4)))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("writer", ["stacked", "loop"])
 def test_stacked_nodes_continue_a_checkpoint_of_either_engine(writer):
     settings = {"dtype": "float64", "optimizer": spec("torch.optim.AdamW", eps=1e-3)}
@@ -130,7 +128,6 @@ def build_pair(monkeypatch, **options):
     return [build_nodes(engine, device="cuda", **options) for engine in ("auto", "loop")]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("options", "reason"),
     [

@@ -34,7 +34,6 @@ def driver(gpu):
         yield gpu
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "model", "settings"),
@@ -120,7 +119,6 @@ def test_equal_16_bit_rows_stay_as_they_are(dtype, monkeypatch):
         assert torch.equal(found.cpu(), row)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("method", ["newton_schulz", "polar_express", "svd", "exact_fast"])
 @pytest.mark.parametrize("shape", [(3, 7), (7, 3)])
 def test_batched_orthogonalization_equals_single_matrices(method, shape):

@@ -94,7 +94,7 @@ def test_mixed_devices_are_refused():
         require_matching_devices(["cuda:0", "cuda:0"], [None, "no GPU"])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("devices", [("cpu", "cuda"), ("auto", "cpu"), ("cuda:0", "cuda:1"), ("cuda", "cuda:0")])
 def test_cells_on_different_devices_are_refused(devices, monkeypatch):
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")

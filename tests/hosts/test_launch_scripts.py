@@ -161,7 +161,6 @@ OTHER_NETWORKS = [name_the_head, add_second_interfaces, restart_with_new_names, 
 OTHER_LAUNCHERS = [submit_to_slurm, start_one_job_per_node, fail_under_plain_torchrun]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("check", [*OTHER_NETWORKS, *OTHER_LAUNCHERS])
 def test_other_networks_and_launchers(machines, check):
     check(machines)

@@ -78,7 +78,6 @@ def test_every_rank_gets_the_results_and_a_finished_call_is_not_repeated(
         assert (tmp_path / f"disk{host}" / "workflow").exists() == (host == 0)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("change", "named"),
     [
@@ -98,7 +97,6 @@ def test_rank_0_names_the_rank_and_the_part_that_differs(
     assert not (tmp_path / "disk0" / "workflow").exists()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("fault", "message"), [("kill", "rank 2 is gone"), ("raise", "RuntimeError: injected fault")])
 def test_rank_0_names_a_failed_rank_that_is_not_its_neighbor(
     fault: str, message: str, hosts: Hosts, tmp_path: Path

@@ -62,7 +62,6 @@ def average(collective: Collective | None) -> float:
     return timer.now
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("pattern", ["gossip", "all to all", "ring", "tree", "server"])
 def test_a_round_takes_as_long_as_simulated(hosts: Hosts, pattern: str) -> None:
     simulated = {

@@ -216,7 +216,6 @@ def test_cases_cover_every_strategy_and_compressor() -> None:
     assert set(COMPRESSORS) == builtin - {"Compressor"}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_rounds_send_the_reported_bytes_to_neighbors(part: int, tmp_path: Path) -> None:
     """One test for many cases: as separate tests, each worker of xdist would measure all of them."""

@@ -22,7 +22,6 @@ def test_only_the_gossip_script_uses_gossipsim(framework: str) -> None:
     assert "gossipsim" in gossip
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("framework", "package"), [("accelerate", "accelerate"), ("lightning", "lightning"), ("fabric", "lightning")]

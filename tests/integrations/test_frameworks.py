@@ -15,7 +15,6 @@ from tests.integrations.jobs import run_checks
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("module", ["accelerate_checks", "trainer_checks", "lightning_checks"])
 def test_integration_passes_its_checks(module: str, tmp_path: Path) -> None:
     for ranks in (1, 3, 4):

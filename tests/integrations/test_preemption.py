@@ -70,7 +70,6 @@ def name_trial(seed: int) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("seed", range(len(CASES)), ids=name_trial)
 def test_preempted_job_resumes_to_the_weights_of_an_undisturbed_one(seed: int, tmp_path: Path) -> None:
     run_trial(seed, tmp_path)

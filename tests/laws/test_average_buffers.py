@@ -108,7 +108,7 @@ class Copying(nn.Module):
         return x[:, :10] + 0 * self.weight
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("links", [None, gs.network.Links(drop=0.3)], ids=["reliable", "drops"])
 @pytest.mark.parametrize(
     "options",
@@ -157,7 +157,7 @@ def check_against_plain_loop(run, initial, matrices):
         torch.testing.assert_close(run.model(node).state_dict(), model.state_dict(), rtol=0, atol=1e-13)
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "matrices"),
     [
@@ -182,7 +182,6 @@ def test_buffers_are_dropped_with_the_parameters():
     check_against_plain_loop(run, model, [[torch.from_numpy(W.toarray())] * 2 for W in delivered])
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "AllReduce"])
 def test_absent_node_keeps_its_buffers(strategy):
     links = spec("gossipsim.network.Links", absences=[{"nodes": [1], "leave": 0, "back": 9}])
@@ -202,7 +201,7 @@ def test_buffers_travel_uncompressed_and_take_the_time_of_their_bytes():
     torch.testing.assert_close(averaged.model(0)[2].running_var, RING[0] @ variances, rtol=0, atol=1e-15)
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["DPSGD", "GradientTracking", "AllReduce", "PushSum", "ADPSGD", Alternating])
 def test_buffers_add_no_latency_and_no_wait_for_stragglers(strategy):
     compute = gs.network.Stragglers(0.1, nodes=[0], slowdown=3.0)
@@ -212,7 +211,7 @@ def test_buffers_add_no_latency_and_no_wait_for_stragglers(strategy):
     assert averaged.last["bytes_sent"] > local.last["bytes_sent"]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "PushSum", spec("AllReduce", collective="ring")])
 def test_forecasts_include_the_buffers(strategy):
     content = configure(strategy, links=spec("gossipsim.network.Links", latency=0.5, uplink=1e3))
@@ -240,7 +239,6 @@ def test_personal_buffers_stay_local():
     assert not torch.allclose(first[5].running_mean, second[5].running_mean)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
@@ -277,7 +275,7 @@ def test_false_keeps_the_key():
     assert keys[0] == keys[1] != keys[2]
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
@@ -304,7 +302,6 @@ def test_privacy_is_refused():
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("transport", ["shm", "gloo"])
 def test_layout(transport, tmp_path, monkeypatch):
     if transport == "gloo":
@@ -315,7 +312,6 @@ def test_layout(transport, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("strategy", ["GradientTracking", "AllReduce", "PushSum", "ADPSGD", f"{__name__}.Alternating"])
 def test_resume(strategy):
     assert testing.resume(configure(strategy, links=LOSSY), hosted=((2, "loop"), (1, "loop"), (1, "loop"))) == 4
@@ -350,7 +346,7 @@ class Codebook(nn.Module):
 
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "AllReduce", "FedAvg"])
 @pytest.mark.parametrize("growing", [0, 1])  # evaluations load the buffers of node 0
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 def test_resized_buffer_stays_local_and_the_others_are_averaged(growing, strategy):
     means = INPUTS.view(NODES, -1).mean(1)
     shards = np.roll(SHARDS, growing - int(means.argmax()), axis=0).tolist()
@@ -364,7 +360,6 @@ def test_resized_buffer_stays_local_and_the_others_are_averaged(growing, strateg
         torch.testing.assert_close(run.model(node).layers.state_dict(), plain.model(node).state_dict())
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "FedAvg"])
 def test_resized_buffer_keeps_layout_and_resume(strategy):
@@ -386,7 +381,7 @@ class Forgetful(Codebook):
 
 
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "AllReduce"])
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 def test_buffer_that_training_sets_to_none_stays_local(strategy):
     model = Forgetful()
     (run,) = train(model, strategy=strategy, average_buffers=None).runs

@@ -56,7 +56,6 @@ def _strategy(name: str, **params: Any) -> dict[str, Any]:
     return {"class": f"gossipsim.strategies.{name}", "params": params}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [3, 5])
 def test_payloads_over_gloo_keep_the_bits(processes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -66,7 +65,7 @@ def test_payloads_over_gloo_keep_the_bits(processes: int, tmp_path: Path, monkey
     assert len(check_layout(config, processes, tmp_path)) == len(COMPRESSORS)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [None, "low rank", "common rand-k"])
 @pytest.mark.parametrize("processes", [3, 5])
 def test_servers_over_gloo_keep_the_bits(
@@ -113,7 +112,6 @@ def test_compressed_exchange_keeps_the_mean_and_has_the_predicted_traffic(name: 
     assert mix.traffic.bytes_sent == 12 * each == parts.costs()["bytes_per_round"]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["low rank", "sign"])
 def test_push_sum_weight_is_not_compressed(name: str) -> None:

@@ -187,7 +187,6 @@ CASES = list(generate_cases(seed=3))
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("case", CASES, ids=", ".join)
 def test_combination_is_refused_or_obeys_the_laws(case, tmp_path):
     """Options that are refused are left out, so they do not hide the pairs of the others."""
@@ -200,7 +199,7 @@ def test_combination_is_refused_or_obeys_the_laws(case, tmp_path):
     check_laws(tmp_path, strategy, *options)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case",
     [

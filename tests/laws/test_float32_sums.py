@@ -8,7 +8,6 @@ from tests.subjects import STRATEGIES
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("strategy", ["CHOCO, top-k", "CHOCO, mix first", "MoTEF", "DecentLaM", "QG-DSGDm"])
 def test_layout_resume_and_traffic(strategy):
     experiment = config(strategy=STRATEGIES[strategy], nodes=5, trainer=FULL_BATCHES | {"dtype": "float32"})

@@ -72,7 +72,7 @@ def make_annealing(model):
     return optimizer
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("make_optimizer", [lambda model: BlockDescent(model.parameters()), make_annealing])
 def test_closure_repeats_the_pass_if_the_step_has_changed_the_model(make_optimizer):
     model = Scaled()
@@ -160,7 +160,7 @@ def test_table_has_every_built_in_optimizer():
     }
 
 
-@pytest.mark.sampled(1, slow=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_recorded_gradients_are_those_of_a_plain_loop(name):
     model, passes = train_plainly(name)

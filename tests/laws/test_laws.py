@@ -64,7 +64,6 @@ def _matrix(learner: str, *topologies: str) -> dict[str, Any]:
     return config
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("learner", [CNN, FRANK_WOLFE])
 def test_layout_of_every_strategy(learner: str, tmp_path: Path) -> None:
@@ -96,14 +95,13 @@ def test_layout_of_every_optimizer(tmp_path: Path) -> None:
     assert len(check_layout(config, 3, tmp_path)) == len(OPTIMIZERS)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", CLOSURES)
 def test_layout_of_optimizers_with_a_closure(optimizer: str) -> None:
     testing.layout(experiment(optimizer, nodes=4, steps=5), processes=(1, 3))
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("position", "optimizer"), list(enumerate(OPTIMIZERS)))
 def test_every_optimizer_with_a_third_of_the_strategies(position: int, optimizer: str, tmp_path: Path) -> None:
     """They run, and are not the same. Each strategy is combined with four optimizers or more."""
@@ -113,7 +111,6 @@ def test_every_optimizer_with_a_third_of_the_strategies(position: int, optimizer
     assert len(digests) >= len(strategies) - 4  # a normalized direction hides what only scales it
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("part", "learner"), list(enumerate(3 * [CNN, FRANK_WOLFE])))
 def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(part: int, learner: str, tmp_path: Path) -> None:
@@ -131,7 +128,6 @@ def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(part: int
     assert [testing.fingerprint(run) for run in gossipsim.load(tmp_path / "torchrun").runs] == reference
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("learner", LEARNERS)
 def test_layout_of_every_learner(learner: str) -> None:
@@ -139,7 +135,6 @@ def test_layout_of_every_learner(learner: str) -> None:
     testing.layout(experiment(learner, "GT-atc", "star", nodes=7), processes=(1, 4))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", ["exponential", "one-peer exponential", "hyper-hypercube"])
 def test_layout_of_directed_and_changing_graphs(topology: str) -> None:
@@ -179,7 +174,7 @@ def test_layout_of_random_and_finite_time_graphs(tmp_path: Path) -> None:
     assert len(check_layout(config, 4, tmp_path)) == len(CHANGING)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CHANGING)
 def test_random_and_finite_time_graphs_keep_the_mean(name: str) -> None:
     config = experiment(QUADRATIC, "GT-semi", nodes=6, engine="loop")
@@ -201,7 +196,7 @@ def test_layout_of_independent_starts_and_augmented_data() -> None:
     testing.layout(experiment(init="independent", augment=augment, log={"train_loss": 3, "learning_rate": 1}))
 
 
-@pytest.mark.sampled(1, cover=["learner", "strategy"])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("learner", "strategy"),
     _with_learners(QUADRATIC, [name for name in LEARNERS if name != QUADRATIC], PLAIN_ON_ONE_NODE),
@@ -213,7 +208,6 @@ def test_one_node_is_a_plain_loop(learner: str, strategy: str) -> None:
     testing.degenerate(config)
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GT-atc"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
@@ -222,7 +216,6 @@ def test_one_node_is_a_plain_loop_with_every_optimizer(optimizer: str, strategy:
     testing.degenerate(experiment(optimizer, strategy), steps=6)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", CLOSURES)
 def test_one_node_is_a_plain_loop_with_a_closure(optimizer: str) -> None:
@@ -239,26 +232,24 @@ def test_mixing_keeps_the_mean_of_three_nodes_whose_weights_do_not_fit_into_16_b
     testing.mean_preservation(experiment(QUADRATIC, nodes=3))
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("topology", STATIC)
 def test_gossip_contracts_as_the_spectrum_predicts(topology: str) -> None:
     testing.contraction(experiment(QUADRATIC, topology=topology, engine="loop"))
 
 
-@pytest.mark.sampled(1, slow=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(("topology", "strategy"), _in_turn("ring", "star", "one-peer exponential"))
 def test_changes_stay_within_the_light_cone(topology: str, strategy: str) -> None:
     testing.light_cone(experiment(QUADRATIC, strategy, topology, nodes=16, engine="loop"), node=3, rounds=2)
 
 
-@pytest.mark.sampled(1, slow=22)
+@pytest.mark.slow
 @pytest.mark.parametrize(("learner", "strategy"), _with_learners(QUADRATIC, [CNN]))
 def test_relabelling_nodes_permutes_the_result(learner: str, strategy: str) -> None:
     topology = "star" if strategy in TREES else "Erdos-Renyi"
     testing.relabelling(experiment(learner, strategy, topology, nodes=6, init="independent", engine="loop"))
 
 
-@pytest.mark.sampled(0, slow=4)
 @pytest.mark.slow
 @pytest.mark.parametrize(("topology", "strategy"), _in_turn("star", "one-peer exponential"))
 def test_traffic_matches_the_claims(topology: str, strategy: str) -> None:

@@ -97,7 +97,7 @@ def test_layout_of_every_model_of_links(tmp_path: Path) -> None:
     assert len({one["params_sha256"] for one in reference.values()}) == len(reference)  # no two models are the same
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("part", range(3))
 def test_layout_of_every_model_of_links_on_more_processes(part: int, tmp_path: Path) -> None:
     config = _matrix(tmp_path, 8)
@@ -124,7 +124,7 @@ def test_layout_of_a_network_with_dropout_and_mixed_optimizer_state(tmp_path: Pa
     _check_layout(config, tmp_path, 2)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["3 local steps", "GT-diging", "push-sum", "AllReduce"])
 @pytest.mark.parametrize("kind", ["one-sided drop, kept by the sender", "absences", "churn"])
 def test_links_obey_relabelling_light_cone_and_traffic_laws(strategy: str, kind: str, tmp_path: Path) -> None:

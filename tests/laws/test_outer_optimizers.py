@@ -20,7 +20,6 @@ def _outside(optimizer: Any, learner: str = CNN, **params: Any) -> dict[str, Any
     return experiment(learner, nodes=4) | {"strategy": strategy}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("over", ["server", "graph"])
 def test_laws_hold_with_muon_as_outer_optimizer(over: str) -> None:
@@ -40,7 +39,6 @@ def test_absent_nodes_keep_their_outer_optimizer() -> None:
     assert testing.resume(config) == 2
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("optimizer", "message"),
     [

@@ -23,7 +23,7 @@ def _with_optimizer(optimizer: dict[str, Any], strategy: str = "LocalThenGossip"
     return config | {"tasks": [{"task": DIGITS, "models": [model], "optimizers": [optimizer]}]}
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [SGD, ADAMW], ids=["SGD", "AdamW with a schedule"])
 @pytest.mark.parametrize("strategy", SUPPORTED)
 def test_every_strategy(strategy: str, optimizer: dict[str, Any]) -> None:
@@ -31,7 +31,6 @@ def test_every_strategy(strategy: str, optimizer: dict[str, Any]) -> None:
     testing.own_loop(_with_optimizer(optimizer, strategy))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "network",
@@ -59,7 +58,7 @@ def test_graphs_weights_and_compressors(network: dict[str, Any]) -> None:
     testing.own_loop(config)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("learner", [*OPTIMIZERS, *CLOSURES, "CNN with dropout, SGD momentum"])
 def test_every_optimizer(learner: str) -> None:
     testing.own_loop(experiment(learner, "LocalThenGossip" if learner in CLOSURES else "GT-atc", nodes=3), steps=6)

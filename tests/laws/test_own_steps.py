@@ -6,7 +6,6 @@ from gossipsim import testing
 from tests.subjects import OWN_STEPS, experiment_with_own_steps
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", OWN_STEPS)
 def test_strategy_obeys_all_laws(strategy):
@@ -17,7 +16,7 @@ def test_strategy_obeys_all_laws(strategy):
     testing.check(config)
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", OWN_STEPS)
 def test_traffic_matches_the_claims(strategy):
     """On this ring OPAPC exchanges three times per round."""

@@ -39,20 +39,19 @@ def _on_its_graph(strategy: str) -> str:
     return "star" if strategy in TREES else "Erdos-Renyi"
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_every_strategy_resumes(strategy: str) -> None:
     assert testing.resume(experiment(QUADRATIC, strategy, _on_its_graph(strategy), nodes=5, engine="loop")) in (2, 3)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", SOME)
 def test_strategies_resume_with_dropout(strategy: str) -> None:
     assert testing.resume(experiment(CNN, strategy, _on_its_graph(strategy), nodes=5)) in (2, 3)
 
 
-@pytest.mark.sampled(0, slow=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("learner", LEARNERS | OPTIMIZERS | CLOSURES)
 def test_every_optimizer_resumes(learner: str) -> None:
     assert testing.resume(experiment(learner, nodes=4)) == 3
@@ -63,13 +62,12 @@ PAIRS = [(_NAMES[k % len(_NAMES)], strategy) for k, strategy in enumerate(STRATE
 """Each strategy with one optimizer, and each optimizer with several strategies."""
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("learner", "strategy"), PAIRS)
 def test_optimizers_resume_with_strategies(learner: str, strategy: str) -> None:
     assert testing.resume(experiment(learner, strategy, "star", nodes=3)) in (2, 3)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("learner", STACKABLE)
 def test_stacked_nodes_resume(learner: str) -> None:
@@ -96,7 +94,6 @@ def _assert_engines_share_optimizer_states(config: dict[str, Any]) -> None:
         assert torch.equal(first.X, second.X)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("hosted", [((2, "loop"), LOOP, LOOP), (LOOP, (3, "loop"), (2, "loop"))], ids=["2-1", "1-3"])
 @pytest.mark.parametrize(("learner", "strategy"), [(CNN, "SCAFFOLD"), ("away steps", "AD-PSGD"), ("STORM", "D2")])
@@ -125,7 +122,7 @@ def _mlp(optimizer: Any, **changes: Any) -> dict[str, Any]:
     return config | changes
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", _TORCH)
 def test_torch_optimizers_resume_on_both_engines(kind: str) -> None:
     optimizer = {"class": f"torch.optim.{kind}", "params": {"lr": 0.01} | _TORCH[kind]}
@@ -145,7 +142,6 @@ _MADE_OF_OTHERS = [
 ]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "schedule",
@@ -200,7 +196,6 @@ def test_compression_and_mixed_optimizer_state_resume() -> None:
 class TestClassesOfOthers:
     """What keeps its state where torch would is resumed; a strategy that hides it is found out."""
 
-    @pytest.mark.sampled(0, slow=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("optimizer", ["Counting", "Wrapping", "SpeaksForItself"])
     def test_user_optimizers_resume(self, optimizer: str, theirs: None) -> None:
@@ -212,13 +207,11 @@ class TestClassesOfOthers:
         config["tasks"][0] = config["tasks"][0] | {"models": ["theirs.Normalised"]}
         assert testing.resume(config) == 3
 
-    @pytest.mark.sampled(0, slow=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("strategy", ["SaysSo", "HasAnAttribute"])
     def test_strategy_with_state_resumes(self, strategy: str, theirs: None) -> None:
         assert testing.resume(experiment(QUADRATIC) | {"strategy": f"theirs.{strategy}"}) == 3
 
-    @pytest.mark.sampled(0, slow=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("engine", [LOOP, STACKED], ids=["loop", "stacked"])
     def test_strategy_with_a_pending_batch_resumes(self, engine: Any, theirs: None) -> None:

@@ -86,7 +86,7 @@ def check_export(results, new_model, test=TEST):
     assert compute_loss(new_model, test) == pytest.approx(run.last["test_loss"], rel=1e-6)
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", LAYERS)
 @pytest.mark.parametrize("run", [*list(RUNS)[:-1], pytest.param("two processes", marks=pytest.mark.slow)])
 def test_returned_models_have_the_recorded_loss(run, kind):
@@ -96,7 +96,7 @@ def test_returned_models_have_the_recorded_loss(run, kind):
     check_export(results, make_model(kind))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("run", ["one node", "attackers"])
 def test_best_model_keeps_the_buffers_of_its_step(run):
     build = partial(make_model, "BatchNorm", "integers and booleans")
@@ -154,7 +154,7 @@ class Memory(nn.Module):
         return self.net(x + self.shift - (0 if self.seen is None else self.seen.mean() / 4))
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("counts", "expected"), [((1, 0, 2), [6, 6]), ((0, 1, 2), None), ((1, 1, 1), [7, 7])])
 def test_buffers_are_averaged_only_if_their_shapes_are_equal(counts, expected, processes):
@@ -208,7 +208,6 @@ ARCHITECTURES = {
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", ARCHITECTURES)
 @pytest.mark.parametrize("run", RUNS)
 def test_models_of_libraries_have_the_recorded_loss(run, name):
@@ -238,14 +237,12 @@ def check_own_loop(kind, strategy, rank):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("kind", LAYERS)
 @pytest.mark.parametrize("strategy", ["DPSGD", gs.strategies.FedAvg(2)], ids=["gossip", "server"])
 def test_own_loop_gets_the_mean_of_its_ranks(strategy, kind):
     run_on_ranks(2, partial(check_own_loop, kind, strategy))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_buffers_that_start_as_one_tensor_keep_their_own_values(nodes):
     results = train(Classifier(Range), nodes=nodes, engine="loop")

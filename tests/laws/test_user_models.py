@@ -205,7 +205,6 @@ def _config(subject: str, optimizer: str = "momentum", **trainer: Any) -> dict[s
     return helpers.config(task, model, chosen, name="brought", trainer=params)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("subject", SUBJECTS)
 def test_user_models_obey_the_layout_law(subject: str) -> None:
@@ -213,7 +212,6 @@ def test_user_models_obey_the_layout_law(subject: str) -> None:
     testing.layout(_config(subject, init="independent"), processes=(1, 2))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("subject", SUBJECTS)
 def test_one_node_is_a_plain_loop(subject: str) -> None:
@@ -221,7 +219,6 @@ def test_one_node_is_a_plain_loop(subject: str) -> None:
         testing.degenerate(_config(subject, optimizer))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in PLAIN_ON_ONE_NODE]
@@ -238,7 +235,6 @@ def test_branches_with_optimizers_that_evaluate_again() -> None:
         testing.degenerate(config)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("subject", SUBJECTS)
 def test_user_models_resume(subject: str) -> None:

@@ -61,7 +61,6 @@ def minimize(strategy, steps, *, penalty=0.0, optimizer=torch.optim.SGD, overrid
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_decay_and_its_term_in_the_loss_end_at_the_same_point(name):
     decayed, _ = minimize(STRATEGIES[name], 240, weight_decay=1.0)
@@ -70,7 +69,6 @@ def test_decay_and_its_term_in_the_loss_end_at_the_same_point(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", OWN_STEPS)
 def test_strategy_that_ignores_the_decay_warns(name):
     optimizer = partial(gs.optim.ProjectedSGD, constraint=L2(9.0)) if "FW" in name else torch.optim.SGD
@@ -94,7 +92,7 @@ def build_parts(strategy, optimizer="torch.optim.SGD", model=None, nodes=3, opti
     )
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "options"),
     [
@@ -111,7 +109,6 @@ def test_dmsgd_equals_gossip_with_the_momentum_of_sgd(settings, options):
     np.testing.assert_allclose(trajectory(build_parts("DmSGD", options=options, **settings), 4), expected, atol=1e-13)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", WITH_MOMENTUM)
 def test_one_node_with_personal_parameters_equals_the_plain_loop(strategy):
     parts = build_parts(strategy, nodes=1, engine="loop", personal=["*bias"])
@@ -161,7 +158,7 @@ def test_own_loop_on_two_ranks_with_a_subclass_and_a_parameter_that_one_rank_use
         np.testing.assert_allclose(decayed, penalized, rtol=1e-13)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["DmSGD", "DecentLaM"])
 def test_order_is_decay_momentum_clipping(strategy):
     x = 0.0
@@ -198,13 +195,12 @@ def test_decay_stays_out_of_the_state_of_a_wrapper():
     assert "weight_decay" not in text
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("decay", [0.0, 1.0])
 def test_wrapper_without_move_decay_warns(decay):
     assert ("nodes.move_decay" in minimize(Narrow(), 2, weight_decay=decay)[1]) == bool(decay)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [FadingSGD, OwnSGD])
 def test_step_that_sets_the_decay_warns(optimizer):
     _, text = minimize("DmSGD", 2, optimizer=optimizer, weight_decay=1.0)
@@ -235,7 +231,6 @@ def test_nesterov_form_follows_its_recursion_and_its_polynomial():
     np.testing.assert_allclose(residuals, 0, atol=1e-14)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", WITH_MOMENTUM)
 @pytest.mark.parametrize(("own", "of_sgd"), [(0.9, 0.9), (0.9, 0), (0, 0.9)])
 def test_only_two_momenta_warn(name, own, of_sgd, recwarn):

@@ -54,7 +54,7 @@ def printed(*arguments: str) -> Any:
     return json.loads(out)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("heterogeneity", get_args(Heterogeneity))
 @pytest.mark.parametrize("strategy", get_args(Strategy))
 @pytest.mark.parametrize("task", get_args(Task))
@@ -67,13 +67,12 @@ def test_every_combination_is_an_experiment(task: Task, strategy: Strategy, hete
         assert run.labels["task"] == task
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_every_short_topology_name_is_accepted(name: str) -> None:
     assert plan(build_single_config(Flags("gossip", topology=name))).runs
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", CONSTRAINTS)
 def test_every_constraint_gives_a_valid_config(name: Any) -> None:
     config = build_single_config(Flags(task="mnist", optimizer="fw", constraint=name))
@@ -166,7 +165,6 @@ def test_run_stores_a_reusable_config(here: Path) -> None:
     assert animation.read_bytes()[:4] == b"GIF8"
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("size", ["small", "full"])
 def test_matrix_crosses_all_flag_values(size: Any) -> None:
     plans = [plan(config) for config in build_matrix_configs(Flags(seeds=[0, 1]), size)]

@@ -62,14 +62,13 @@ def test_script_with_own_parts():
     follow_script((HERE / "own_parts.py").read_text())
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("text", [TRAIN, MINIMIZE], ids=["readme", "minimize"])
 def test_short_script(text):
     follow_script(text)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(path.stem for path in SCRIPTS.glob("*.py")))
 def test_example_script(name, request, monkeypatch):
     if name == "mnist":
@@ -77,7 +76,6 @@ def test_example_script(name, request, monkeypatch):
     follow_script((SCRIPTS / f"{name}.py").read_text())
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_own_parts_continue_with_their_state(processes, capsys):

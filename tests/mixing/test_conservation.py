@@ -24,7 +24,7 @@ def _network(name: str, nodes: int) -> Network:
     return Network(nodes, NAMES[name](nodes))
 
 
-@pytest.mark.sampled(6, expensive=["complete-1000", "two_cliques-1000", "lollipop-1000", "pairwise-1000"])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "nodes"),
     [

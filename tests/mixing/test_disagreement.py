@@ -29,7 +29,7 @@ def test_rounding_is_relative_to_the_differences(graph, dtype):
     assert not mix.disagreement(X[:1].repeat(N, 1)).any()
 
 
-@pytest.mark.sampled(1, slow=5)
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32], ids=str)
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_bits_depend_neither_on_processes_nor_on_machine_code(graph, dtype, monkeypatch):
@@ -90,7 +90,6 @@ def test_corrupted_messages_are_noticed(monkeypatch):
         mix.conservation.check()
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_totals_have_the_precision_of_float64_on_any_processes(graph, dtype, monkeypatch):

@@ -37,7 +37,6 @@ def average_in_numpy(W, X):
     return torch.from_numpy(np.stack(averages))
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("links", [None, Links(drop=0.3)], ids=["reliable", "drops"])
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_every_exchange_has_the_bits_of_the_formula(operation, links):
@@ -48,7 +47,6 @@ def test_every_exchange_has_the_bits_of_the_formula(operation, links):
     mix.conservation.check()
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_bits_depend_neither_on_processes_nor_on_machine_code(graph, monkeypatch):
     X = draw_rows(torch.float32) - 100
@@ -95,7 +93,7 @@ def test_empty_row_of_weights_gives_zeros(is_compiled, monkeypatch):
     assert torch.equal(mix.by(sp.csr_array(M), X), expected)
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "dtype", "expected"),
     [("FrankWolfe", "float32", True), ("FrankWolfe", "float64", False), ("StochasticFrankWolfe", "float32", False)],
@@ -108,7 +106,6 @@ def test_only_frank_wolfe_in_float32_averages_from_differences(optimizer, dtype,
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("strategy", "params"),
     [("DeFW", {"exchanges": 2}), ("DIGing", {}), ("DstoFW", {}), ("KGT", {"local_steps": 2}), ("LocalAndGossip", {})],
@@ -119,7 +116,6 @@ def test_laws_hold(law, strategy, params):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("topology", "nodes"), [("ring", 8), ("complete", 7)])
 def test_long_run_stays_in_its_ball(topology, nodes, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -94,7 +94,6 @@ def test_sparse_messages_take_the_time_of_their_size():
     assert np.allclose(mix.clock.seconds, nx.to_numpy_array(KITE, range(5)) @ MASK_BYTES / 100, atol=1e-5)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("attack", [None, SignFlip(), Noise(), ALittleIsEnough(1.0), Dissensus()])
 @pytest.mark.parametrize("symmetric", [True, False])
 def test_losses_attacks_and_time_are_those_of_mix(attack, symmetric):
@@ -204,7 +203,6 @@ def exchange_everything(world):
     return torch.cat(results, dim=1).numpy().tobytes().hex(), counters
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "transport"), [(2, "shared"), (3, "gloo"), (5, "gloo"), (6, "shared")])
 def test_exchanges_have_the_same_bits_on_any_number_of_processes(ranks, transport, monkeypatch):

@@ -42,7 +42,6 @@ def hosted(world, rows):
 Q = keep_top(X)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.parametrize(
     ("settings", "expected", "nbytes"),
@@ -134,7 +133,6 @@ def test_attack_on_answers_sees_uniform_weights_and_the_own_first_answer():
     assert inbox.rows[3, :2, 0].tolist() == pytest.approx([2, 9 + (2 + 9 + 12) / 3])
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.parametrize("weights", [None, SIZES], ids=["equal", "weighted"])
 @pytest.mark.parametrize("compressor", [None, TOP], ids=["plain", "compressed"])
@@ -323,7 +321,6 @@ def test_messages_travel_during_computation():
     assert mix.clock.now == 3
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.parametrize("settings", [{}, {"compressor": TOP}, {"byzantine": Byzantine(HONEST, Noise())}])
 def test_exchanges_together_have_the_bits_and_traffic_of_exchanges_in_turn(ranks, settings, monkeypatch):

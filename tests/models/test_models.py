@@ -8,7 +8,7 @@ from gossipsim.models import CNN, MLP, VGG11, LogisticRegression, ResNet18, ResN
 SHAPES = [(1, 8, 8), (1, 28, 28), (3, 32, 32)]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize(
     "build",
@@ -53,7 +53,6 @@ def test_vgg_needs_images_that_can_be_halved_five_times():
         VGG11((1, 28, 28), 10)
 
 
-@pytest.mark.sampled(10)
 @pytest.mark.parametrize("side", range(4, 34))
 def test_cnn_fits_every_image_size(side):
     assert CNN((1, side, side + 1), 3)(torch.zeros(1, 1, side, side + 1)).shape == (1, 3)

@@ -44,7 +44,6 @@ def test_the_test_set_is_bounded():
     assert len(gs.tasks.MatrixCompletionTask(test_size=7).test) == 7
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes", [{}, {"processes": 2}, {"optimizer": lambda parameters: gs.optim.FrankWolfe(parameters, BALL)}]
@@ -93,7 +92,7 @@ def make_ratings(first_id):
     return pd.DataFrame({"user_id": range(first_id, first_id + 12), "item": items, "stars": rng.integers(1, 6, 12)})
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("first_id", [1, 10**12])
 @pytest.mark.parametrize("form", ["file", "file with a loss", "files", "frame", "frames", "floats", "module"])
 def test_ratings_are_exact_quantities_in_every_form(form, first_id):

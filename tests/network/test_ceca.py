@@ -44,7 +44,6 @@ def exchange(X: Any, Y: Any, P: Any, digit: int, m: int) -> tuple[Any, Any]:
 SIZES = [(n, 2) for n in range(2, 33)] + [(n, 1) for n in range(2, 33, 2)]
 
 
-@pytest.mark.sampled(6)
 @pytest.mark.parametrize(("n", "ports"), SIZES)
 def test_graphs_have_one_peer_per_round(n: int, ports: Any) -> None:
     net = Network(n, CECA(n, ports))
@@ -57,7 +56,6 @@ def test_graphs_have_one_peer_per_round(n: int, ports: Any) -> None:
         assert np.array_equal(net.matrix(t).toarray(), (np.eye(n) + P) / 2)
 
 
-@pytest.mark.sampled(6)
 @pytest.mark.parametrize(("n", "ports"), SIZES)
 def test_two_rows_per_node_give_the_exact_mean(n: int, ports: Any) -> None:
     """After ceil(log2 n) rounds on the package's graphs, from any Y; every round preserves the mean."""
@@ -72,7 +70,6 @@ def test_two_rows_per_node_give_the_exact_mean(n: int, ports: Any) -> None:
     assert np.abs(X - start.mean(axis=0)).max() < 1e-14
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize("n", range(3, 33))
 def test_one_row_per_node_is_exact_for_powers_of_two_only(n: int) -> None:
     assert Network(n, CECA(n)).certificate()["exact_after"] == (n.bit_length() - 1 if n & (n - 1) == 0 else None)

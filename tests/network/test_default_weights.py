@@ -45,7 +45,7 @@ def weights(*arguments, **network):
     return [run.network["weights"]["class"] for run in planned(*arguments, **network)]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "topology",
     [

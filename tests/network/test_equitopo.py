@@ -24,7 +24,6 @@ def matrices(topology, rounds):
     return [net.matrix(t).toarray() for t in range(rounds)]
 
 
-@pytest.mark.sampled(7)
 @pytest.mark.parametrize("n", SIZES)
 @pytest.mark.parametrize("seed", [0, 1])
 def test_static_graphs_are_the_mean_of_their_basis(n, seed):
@@ -53,7 +52,6 @@ def test_static_graphs_are_connected_and_doubly_stochastic(n, make):
         assert certificate["slem"] < 1
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("make", STATIC)
 @pytest.mark.parametrize("n", [8, 30, 60])
 def test_consensus_rate_of_static_graphs(n, make):
@@ -92,7 +90,6 @@ def pairing(n, hop, first):
     return P
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("n", [2, 3, 4, 5, 8, 9, 16])
 def test_a_round_of_ou_equidyn_is_a_greedy_pairing(n):
     eta = 0.5
@@ -142,7 +139,6 @@ def test_measured_contraction_per_round(make):
     assert np.mean(squares) <= topology.expected_slem**2 + 4 * error
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("make", DYNAMIC)
 def test_dynamic_graphs_have_one_peer_and_reproducible_rounds(make):

@@ -52,7 +52,6 @@ class TestWeights:
     def test_published_figure_of_the_best_constant(self):
         assert slem(BestConstant(), small_example()) == pytest.approx(0.7119, abs=5e-5)
 
-    @pytest.mark.sampled(0)
     @pytest.mark.slow
     @pytest.mark.parametrize("weights", [FDLA(), FMMC()])
     @pytest.mark.parametrize("name", GRAPHS)
@@ -106,7 +105,6 @@ class TestWeights:
         """FDLA has a constant weight on edge-transitive graphs, and on paths."""
         assert slem(FDLA(), GRAPHS[name]) == pytest.approx(slem(BestConstant(), GRAPHS[name]), abs=ACCURACY)
 
-    @pytest.mark.sampled(2)
     @pytest.mark.parametrize("n", [2, 3, 8])
     def test_fastest_weights_match_closed_forms(self, n):
         """A path: cos(pi / n), with weights 1/2 (Boyd, Diaconis, Sun and Xiao, 2006). A star of c clients: 1 - 1/c for

@@ -34,7 +34,6 @@ def draw_globally(n, seed=None):
     return nx.barabasi_albert_graph(n, 2)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("topology", "grid", "offset"),
     [
@@ -60,7 +59,6 @@ def test_formula_seeds_the_global_generators():
     assert len(set(map(str, list_edges(network.graph(0) for network in networks)))) == 3
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("topology", "is_random"),
     [
@@ -110,7 +108,6 @@ def test_only_disconnected_draws_are_replaced():
     assert any("conditioned on being connected" in note for note in planned.notes)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "topology",
     [
@@ -127,7 +124,7 @@ def test_other_generators_are_drawn_again(topology):
     assert 7 <= network.certificate()["edges"] < 20
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("params", [{"p": 0.01}, {"seed": 0}])
 def test_hopeless_graphs_and_fixed_seeds_are_refused(params):
     with pytest.raises(gs.ConfigError, match="is not connected"):

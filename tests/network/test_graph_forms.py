@@ -100,7 +100,7 @@ def draw_network(seed, form, directed, folder):
     return {"topology": topology, "weights": "gossipsim.network.EdgeWeights"}, W
 
 
-@pytest.mark.sampled(2, slow=31)
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [[0], pytest.param(range(1, 11), marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("form", "directed"), CASES)
 def test_every_form_gives_the_same_matrix(form, directed, seeds, tmp_path):
@@ -110,7 +110,7 @@ def test_every_form_gives_the_same_matrix(form, directed, seeds, tmp_path):
         np.testing.assert_allclose(network.matrix(0).toarray(), W, rtol=0, atol=1e-14)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("form", "directed"), CASES)
 def test_every_form_gives_the_same_rows(form, directed, tmp_path):
     settings, W = draw_network(CASES.index((form, directed)), form, directed, tmp_path)

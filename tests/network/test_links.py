@@ -23,7 +23,6 @@ def delivered(links, W, rounds=40, seed=0):
     return [links.deliver(W, t, seed) for t in range(rounds)]
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize("M", [W, PUSH, LOPSIDED], ids=["symmetric", "directed", "lopsided"])
 @pytest.mark.parametrize("renormalise", ["receiver", "sender"])
 @pytest.mark.parametrize("symmetric", [True, False])
@@ -79,7 +78,6 @@ def test_w_is_unchanged_without_drops():
     assert late.deliver(W, 4, 0).messages == messages(W)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("symmetric", [True, False])
 def test_drop_frequencies(symmetric):
@@ -213,7 +211,6 @@ def test_one_sided_drops_lose_either_mean_or_consensus():
     assert np.ptp(X, axis=0).max() > 1e-2  # and they do not agree
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("absences", [(), [{"nodes": [4], "leave": 3, "back": 50}]])
 def test_push_sum_finds_the_mean_with_sender_renormalization(absences):

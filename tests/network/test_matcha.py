@@ -82,7 +82,7 @@ def cutting_planes(parts, budget):
     return best, -found.fun
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("budget", BUDGETS)
 @pytest.mark.parametrize("name", GRAPHS)
 def test_probabilities_maximize_lambda_2(name, budget):
@@ -98,7 +98,6 @@ def test_probabilities_maximize_lambda_2(name, budget):
     assert bound * (1 - 2e-4) <= reached <= bound * (1 + 2e-6)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("graph", ["ring", "torus", "path", "small_world", "random_regular"])
 def test_large_graphs_are_solved_on_subspaces(graph, monkeypatch):
@@ -133,7 +132,6 @@ def second_moment(matcha, alpha):
     return mean
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("budget", BUDGETS)
 @pytest.mark.parametrize("name", ["path", "even ring", "odd ring", "star", "torus", "complete", "barbell"])
 def test_alpha_minimizes_the_expected_contraction(name, budget):
@@ -149,7 +147,6 @@ def test_alpha_minimizes_the_expected_contraction(name, budget):
     assert min(map(squared, others)) >= squared(matcha.alpha)
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", GRAPHS)
 def test_full_budget_gives_the_best_constant_weight(name):
     graph, _ = GRAPHS[name]
@@ -226,7 +223,6 @@ def test_certificate_and_problems():
     assert "use gossipsim.network.Own" in warning
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("n", [1, 2])
 def test_matcha_supports_few_nodes(n):
     matcha = Matcha(n, budget=0.5)

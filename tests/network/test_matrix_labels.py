@@ -26,7 +26,6 @@ def assert_by_name(network):
     assert network.problems(frozenset()) == ([], [])
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("form", ["frame", "file", "sorted frame", "sorted file", "header"])
 def test_matrix_follows_the_graph_or_else_the_clients(form, tmp_path):
     table = frame().sort_index() if "sorted" in form else frame()

@@ -26,7 +26,6 @@ def test_a_known_period_is_counted_exactly(topology):
     assert net.mean_slem == net.certificate()["slem"]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("make", RANDOM.values(), ids=RANDOM)
 def test_closed_forms_match_means_over_many_rounds(make):

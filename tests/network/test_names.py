@@ -24,7 +24,6 @@ def made(name, n):
     return build(f"gossipsim.network.{NAMES[name].__name__}", n=n, seed=0)
 
 
-@pytest.mark.sampled(6)
 @pytest.mark.parametrize("n", [1, 2])
 @pytest.mark.parametrize("name", SIZED)
 def test_one_and_two_nodes_work_or_raise_a_clear_error(name, n):
@@ -53,7 +52,6 @@ def test_short_names_resolve_to_public_names(name):
     assert NAMES[name].__name__ in network.__all__
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", SIZED)
 def test_named_topologies_mix_sixteen_nodes(name):
     """The default size of the command: connected, doubly stochastic, and contracting."""
@@ -83,7 +81,6 @@ CLOSED = {  # Metropolis-Hastings
 }
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", CLOSED)
 def test_pure_gossip_contracts_by_the_closed_form(name):
     """Under X <- W X, late rounds shrink sqrt(consensus) by the slem, the factor of the slowest direction."""

@@ -31,7 +31,6 @@ def read_matrices(network, rounds):
     return np.array([network.matrix(t).toarray() for t in rounds])
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(("A", "W"), [(STAR, STAR_W), (SHIFT, (np.eye(4) + SHIFT.T) / 2)])
 def test_matrix_defines_the_graph_and_the_nodes(form, A, W):
@@ -75,7 +74,6 @@ class Drawn:
         return (np.eye(8) + nx.to_numpy_array(self.graph(t), range(8))) / 4
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("topology", [Drawn, Schedule(draw_graph), Schedule([[0, Drawn()], [1, Drawn()]])])
 def test_draws_depend_on_the_seed_and_the_round(topology):
     spec = plan(nodes=8, topology=topology)

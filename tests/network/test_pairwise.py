@@ -39,7 +39,6 @@ def perfect_matchings(n):
             yield W
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("n", SIZES)
 def test_a_matching_pairs_all_but_one_at_most(n):
     for W in projections(RandomMatching(n), 20):
@@ -57,7 +56,6 @@ def test_expected_contraction_of_matchings(n):
     assert RandomMatching(n).expected_slem == pytest.approx(np.sqrt(squared), abs=1e-14)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [4, 5, 16])
 def test_measured_contraction_of_matchings(n):
@@ -142,7 +140,6 @@ def test_different_seeds_give_different_pairs(make):
     assert rounds[0] != rounds[1]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["ring", "complete"])
 def test_one_edge_per_round_counts_as_connected(name):
     """Sixteen rounds cannot connect 40 nodes, but every edge is used eventually."""

@@ -38,7 +38,7 @@ def smooth(n, bound):
     return True
 
 
-@pytest.mark.sampled(8, slow=62)
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [BaseGraph, SimpleBaseGraph])
 @pytest.mark.parametrize("k", PEERS)
 @pytest.mark.parametrize("n", SIZES)
@@ -105,7 +105,7 @@ def test_base_graph_is_never_longer_than_the_simple_one(k):
     assert any(base < simple for base, simple in both)
 
 
-@pytest.mark.sampled(15)
+@pytest.mark.slow
 @pytest.mark.parametrize("k", PEERS)
 @pytest.mark.parametrize("n", SIZES)
 def test_hyper_hypercube(n, k):

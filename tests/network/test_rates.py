@@ -40,7 +40,6 @@ def first_by_hand(rounds, accuracy, limit=2000):
     return None
 
 
-@pytest.mark.sampled(10)
 @pytest.mark.parametrize("decay", DECAYS)
 @pytest.mark.parametrize("name", GRAPHS)
 def test_effective_neighbours_matches_its_formula(name, decay):
@@ -93,7 +92,6 @@ def test_effective_neighbours_is_zero_for_diverging_walks():
     assert effective_neighbours(W, 0.5) == 0
 
 
-@pytest.mark.sampled(8)
 @pytest.mark.parametrize("accuracy", [0.9, 0.1, 1e-3, 1e-9])
 @pytest.mark.parametrize("name", GRAPHS)
 def test_mixing_time_by_hand(name, accuracy):
@@ -105,7 +103,6 @@ def test_mixing_time_by_hand(name, accuracy):
     assert slem ** (measured - 1) > accuracy * (1 - 1e-6)
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize("accuracy", [0.5, 1e-2, 1e-6])
 @pytest.mark.parametrize(
     "topology", [OnePeerExponential(8), OnePeerExponential(11), HyperHypercube(12, 2), BaseGraph(7)]

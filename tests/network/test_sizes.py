@@ -33,7 +33,6 @@ def plan_file(tmp_path, **settings):
     return plan(tmp_path / "experiment.json")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "sizes"),
@@ -48,7 +47,6 @@ def test_cells_of_a_call_have_their_own_sizes(options, sizes):
     assert sorted(run.summary["nodes"] for run in list_runs(**options)) == sizes
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("grid", "sizes"),
     [

@@ -47,7 +47,6 @@ def test_sinkhorn_is_the_symmetric_doubly_stochastic_scaling(graph):
     assert all(getattr(measured, claim) for claim in Sinkhorn.claims["undirected"])
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["path", "star", "lollipop", "binary_tree", "karate", "les_miserables"])
 def test_sinkhorn_is_the_limit_of_the_textbook_iteration(name):
     graph = getattr(network, name)() if name in ("karate", "les_miserables") else network.resolve(name)(9)
@@ -68,7 +67,6 @@ def test_sinkhorn_of_a_regular_graph_is_metropolis_hastings(name):
     np.testing.assert_allclose(Sinkhorn()(graph).toarray(), MetropolisHastings()(graph).toarray(), atol=1e-15)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("make", [network.path, network.star, network.barabasi_albert])
 def test_sinkhorn_of_a_large_graph(make):
     W = Sinkhorn()(make(2000))
@@ -82,7 +80,6 @@ def test_sinkhorn_rejects_directed_graphs():
         Sinkhorn()(network.directed_ring(4))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("directed", [False, True])
 def test_push_matches_its_formula(directed):

@@ -103,7 +103,6 @@ def test_spectrum_of_even_exponential_graph(n, solver):
     assert measured.symmetric == (n == 2)
 
 
-@pytest.mark.sampled(8)
 @pytest.mark.parametrize("n", [3, 4, 5, 6, 8, 12, 16, 31, 32, 33, 64, 100])
 def test_one_peer_is_exact_iff_power_of_two(n, solver):
     net = Network(n, OnePeerExponential(n))

@@ -28,7 +28,6 @@ def test_bridges_are_the_walks_through_dead_nodes() -> None:
     np.testing.assert_allclose(network.matrix(0).toarray(), walks[alive][:, alive], atol=1e-12)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("topology", [ring, star, directed_ring, OnePeerExponential])
 def test_any_survivors_keep_their_mean_and_stay_connected(topology) -> None:
     whole = Network(5, topology(5))

@@ -26,7 +26,6 @@ def test_topologies_match_networkx(name):
     assert nx.is_isomorphic(ours, reference)
 
 
-@pytest.mark.sampled(11)
 @pytest.mark.parametrize("name", SIZED)
 def test_topologies_have_exactly_n_nodes_in_order(name):
     topology = resolve(name)(16)
@@ -35,7 +34,6 @@ def test_topologies_have_exactly_n_nodes_in_order(name):
     assert Network(16, topology).nodes == 16
 
 
-@pytest.mark.sampled(6)
 @pytest.mark.parametrize("n", [1, 2])
 @pytest.mark.parametrize(
     "name",

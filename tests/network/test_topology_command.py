@@ -87,7 +87,7 @@ def width_and_height(png):
     return int.from_bytes(content[16:20], "big"), int.from_bytes(content[20:24], "big")
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "wide"),
     [
@@ -162,7 +162,6 @@ def test_plot_formats_are_reproducible(ending, tmp_path):
     assert len(digests) == 1
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("file", "says"),
     [
@@ -240,7 +239,6 @@ def test_hypercube_has_parallel_edges():
         assert len(directions) == n.bit_length() - 1
 
 
-@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     "name",
     [

@@ -40,7 +40,6 @@ def claimed_hold(weights, graph):
     return {claim for claim in weights.claims[kind] if not getattr(measured, claim)} == set()
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("weights", WEIGHTS, ids=lambda w: type(w).__name__)
 @settings(max_examples=40, deadline=None)

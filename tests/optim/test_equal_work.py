@@ -13,7 +13,7 @@ from tests.helpers import DIGITS, spec
 from tests.trainers.runs import fit
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["loop", "stacked"])
 @pytest.mark.parametrize("name", ["Muon", "Scion"])
 def test_all_reduce_factorizes_for_one_node(name, engine, tmp_path, monkeypatch):

@@ -73,7 +73,7 @@ def _cnn() -> CNN:
     return CNN((1, 8, 8), 10, channels=[4, 8], hidden=16)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BALLS)
 def test_stochastic_frank_wolfe_stays_feasible(name: str) -> None:
     model = _cnn()
@@ -82,7 +82,7 @@ def test_stochastic_frank_wolfe_stays_feasible(name: str) -> None:
     assert worst <= 2e-6
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [

@@ -186,7 +186,6 @@ def test_an_infeasible_start_is_projected():
     assert optimizer.make_feasible() < 1e-6
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "tol"), [(torch.float64, 1e-12), (torch.float32, 1e-6)])
 @pytest.mark.parametrize("ball", [L1(2.0), L2(2.0), Linf(2.0), ProbabilitySimplex()], ids=repr)

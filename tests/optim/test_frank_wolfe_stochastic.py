@@ -37,7 +37,6 @@ def reference_sfw(x, b, ball, steps, lr, momentum, rescale):
     return x
 
 
-@pytest.mark.sampled(5)
 @pytest.mark.parametrize("rescale", ["diameter", "gradient", None])
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("ball", [L1(1.0), L2(1.0), Linf(1.0)], ids=repr)
@@ -108,7 +107,6 @@ class Noisy:
         return 0.0
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize("momentum", [0.8, DECREASING])
 @pytest.mark.parametrize("estimator", ["momentum", "nesterov", "storm"])
 @pytest.mark.parametrize("in_place", [False, True])
@@ -248,7 +246,7 @@ def adagrad_reference(gradient, ball, x, steps, lr, momentum, inner_steps, eps):
     return x
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("ball", BALLS, ids=repr)
 @pytest.mark.parametrize(("lr", "inner_steps", "steps"), [(0.05, 1, 20), (0.05, 2, 20), (0.05, 5, 20), (5.0, 2, 2)])
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
@@ -352,7 +350,6 @@ def test_resuming_gives_the_same_bits(name, dtype):
     assert optimizer.fw_gap == resumed.fw_gap
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "tol"), [(torch.float64, 1e-12), (torch.float32, 1e-6)])
 @pytest.mark.parametrize("name", MAKERS)

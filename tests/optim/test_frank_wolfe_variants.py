@@ -65,7 +65,6 @@ def line(xs, ys):
     return slope.item(), (1 - (y - slope * x).square().sum() / y.square().sum()).item()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize(("kind", "where"), CASES)
@@ -90,7 +89,6 @@ def test_plain_steps_zigzag_towards_a_face(kind):
     assert errors[-1] > 1e-3
 
 
-@pytest.mark.sampled(0, slow=4)
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize("rule", [Backtracking(), LineSearch()], ids=repr)
@@ -101,7 +99,7 @@ def test_variants_converge_with_other_closed_loop_rules(variant, rule, kind, whe
     assert problem.ball.contains(problem.x.detach(), tol=1e-14)
 
 
-@pytest.mark.sampled(4, expensive=["box-inside-away", "box-face-vanilla"])
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 @pytest.mark.parametrize(("kind", "where"), CASES)
 def test_lazy_variants_need_fewer_oracle_calls(variant, kind, where):
@@ -127,7 +125,6 @@ def test_lazy_variants_call_the_oracle_after_the_gradient_changes():
     assert abs(problem.run(500)[-1]) < 1e-7
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("lazy", [False, True])
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 def test_the_gap_bounds_the_suboptimality(variant, lazy):
@@ -146,7 +143,6 @@ def test_the_gap_bounds_the_suboptimality(variant, lazy):
         before = error
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize("rule", ["2/(t+2)", 0.3], ids=repr)
 def test_open_loop_steps_stay_feasible(variant, rule):
@@ -161,7 +157,6 @@ def test_open_loop_steps_stay_feasible(variant, rule):
         assert error < 0.01
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("variant", "kind", "dtype", "steps"),
@@ -201,7 +196,6 @@ def test_variants_accept_a_start_that_is_not_a_vertex(variant):
     assert (atoms.sort(1).values == torch.eye(N, dtype=torch.float64)[-1]).all()  # the start has left
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("variant", ACTIVE)
 def test_external_change_of_x_resets_the_active_set(variant):
     """If x is changed, as by gossip, the active set is reset, x stays feasible, and the method converges."""
@@ -222,7 +216,6 @@ def test_external_change_of_x_resets_the_active_set(variant):
     assert abs(problem.run(200)[-1]) < 1e-13
 
 
-@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 def test_a_product_of_sets_is_one_polytope(variant):
     """Two simplices of different shapes: the same iterates as with explicit vertices of the product."""
@@ -256,7 +249,7 @@ def test_parameters_are_updated_in_place():
     assert row.tolist() == [[1, 0, 0, 0], [0, 0, 0, 1]]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("lazy", [False, True])
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 @pytest.mark.parametrize("rule", [ShortStep(1.0), Backtracking()], ids=repr)

@@ -67,7 +67,6 @@ def test_nonconvex_lasso():
     assert value == pytest.approx(-0.039257619800701055, rel=1e-12)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", ["blended_pairwise", "away", "pairwise"])
 def test_sparse_polytope(variant):

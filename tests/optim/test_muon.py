@@ -37,7 +37,6 @@ def take_steps(optimizer, params, gradients):
         optimizer.step()
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("nesterov", [True, False])
 @pytest.mark.parametrize("adjust_lr", ["original", "match_rms_adamw"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
@@ -66,7 +65,6 @@ def reference(start, gradients, lr, momentum, nesterov, weight_decay, factor):
     return W
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize("nesterov", [True, False])
 @pytest.mark.parametrize("shape", [(12, 5), (5, 12), (6, 3, 2, 2), (4, 2, 3)], ids=str)
 @pytest.mark.parametrize("method", ["svd", "exact_fast"])
@@ -254,7 +252,6 @@ def test_step_runs_the_closure_and_skips_missing_gradients():
     assert unused not in optimizer.state
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("tracked", "end"), [(False, 0.0), (True, 1.0)])
 def test_local_steps_then_averages_end_at_the_median_and_tracked_ones_at_the_mean(tracked, end):

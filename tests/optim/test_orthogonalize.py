@@ -41,7 +41,7 @@ def value(G, D):
     return float((G.double() * D.double()).sum() / torch.linalg.svdvals(G.double()).sum())
 
 
-@pytest.mark.sampled(5, slow=47)
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize("spectrum", ["Gaussian", *SPECTRA])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
@@ -219,7 +219,6 @@ def test_orthogonalize_requires_a_matrix():
         orthogonalize(torch.zeros(4, 2, 3, 3))
 
 
-@pytest.mark.sampled(8)
 @pytest.mark.parametrize("shape", [(16, 100), (100, 16), (20, 24)])
 @pytest.mark.parametrize("decades", [0, 4, 8])
 @pytest.mark.parametrize("steps", [1, 3, 5])

@@ -33,7 +33,6 @@ def mlp():
     return MLP((5,), 3, hidden=[7])
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("options", OPTIONS, ids=repr)
 def test_unconstrained_projected_sgd_matches_sgd_bitwise(options):
     one, two = mlp(), mlp()
@@ -42,7 +41,6 @@ def test_unconstrained_projected_sgd_matches_sgd_bitwise(options):
     assert all(p.equal(q) for p, q in zip(one.parameters(), two.parameters(), strict=True))
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("ball", [L1(0.8), L2(0.5), Linf(0.2)], ids=repr)
 @pytest.mark.parametrize("options", OPTIONS, ids=repr)
 def test_projected_sgd_matches_a_reference_loop(ball, options):
@@ -100,7 +98,6 @@ def test_projected_sgd_start_schedule_groups_and_in_place_updates():
     assert rows.tolist() == [[-1.5, 0.0], [pytest.approx(-0.1), 0.0]]
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("options", OPTIONS, ids=repr)
 def test_resuming_gives_the_same_bits(options):
     def fresh():

@@ -112,7 +112,6 @@ BUILT_IN: dict[str, Callable[[], nn.Module]] = {
 }
 
 
-@pytest.mark.sampled(1, slow=4)
 @pytest.mark.parametrize("name", BUILT_IN)
 def test_builtin_models_have_their_output_layer_last(name: str) -> None:
     with torch.device("meta"):

@@ -56,7 +56,7 @@ def reference_run(model, start, steps, gamma, alpha, constrained, **radii):
     return weights
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Scion, UnconstrainedScion])
 @pytest.mark.parametrize("method", ["svd", "exact_fast"])
 @pytest.mark.parametrize("architecture", ["mlp", "cnn"])

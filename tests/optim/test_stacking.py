@@ -69,7 +69,7 @@ LAYOUTS: tuple[tuple[int, Layout], ...] = ((1, in_rows), (2, torch.Tensor.contig
 CASES = list(zip(LAYOUTS, (torch.float32, torch.float64, torch.float32), strict=True))
 
 
-@pytest.mark.sampled(1, slow=37)
+@pytest.mark.slow
 @pytest.mark.parametrize("shapes", SHAPES, ids=str)
 @pytest.mark.parametrize("make", TORCHS.values(), ids=TORCHS)
 def test_stacked_optimizers_match_separate_ones(make, shapes):
@@ -82,7 +82,7 @@ PAIRS = [(_NAMES[(k + more) % len(_NAMES)], one) for k, one in enumerate(SETS) f
 """Each set with three methods, and each method with several sets."""
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:lr=")
 @pytest.mark.parametrize(("method", "one"), PAIRS)
 def test_stacked_constrained_optimizers_match_separate_ones(method, one):
@@ -92,7 +92,7 @@ def test_stacked_constrained_optimizers_match_separate_ones(method, one):
     check(lambda params: make(params, SETS[one]), shapes, 3, torch.float64, columns_first)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("one", SETS.values(), ids=SETS)
 def test_stacking_matches_for_other_parameter_shapes(one):
     for shapes in (((5,),), ((3, 259),)):
@@ -100,7 +100,7 @@ def test_stacking_matches_for_other_parameter_shapes(one):
         check(lambda params: ProjectedSGD(params, one, lr=0.3), shapes, 3, torch.float32)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("one", SQUARES.values(), ids=SQUARES)
 @pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
 def test_stacking_matches_for_sets_with_a_fixed_shape(method, one):
@@ -114,7 +114,7 @@ def test_stacking_matches_for_64_rows():
         check(make, ((10, 784), (10,)), 64, torch.float32)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
 def test_stacking_matches_if_rows_are_split_into_parts(method, monkeypatch):
     for part in (1, 100, 300):
@@ -122,7 +122,6 @@ def test_stacking_matches_if_rows_are_split_into_parts(method, monkeypatch):
         check(lambda params: method(params, L2(1.0)), ((3, 4), (3,)), 7, torch.float32)
 
 
-@pytest.mark.sampled(2, slow=12)
 @pytest.mark.parametrize("one", {**SETS, **SQUARES}.values(), ids={**SETS, **SQUARES})
 def test_row_oracles_match_single_oracles(one):
     """Even if some rows are zero, tiny, huge, feasible or not finite."""

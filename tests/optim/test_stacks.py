@@ -129,7 +129,6 @@ def test_argument_and_groups_settle_bare_tensors():
     torch.testing.assert_close(kernel.data.flatten(1), -polar(draw().flatten(1)))
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "make",
     [

@@ -126,7 +126,6 @@ def test_short_step_against_its_formula():
         assert (problem.x - x).norm() < 1e-13
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("f", [quadratic()[0], logistic()], ids=["quadratic", "logistic"])
 @pytest.mark.parametrize("ball", [L1(2.0), L2(2.0), Linf(0.5)], ids=repr)
 def test_line_search_finds_the_minimizer_on_the_segment(f, ball):
@@ -182,7 +181,6 @@ def test_backtracking_against_a_reference(ball):
     assert max(changes) > 1
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("f", [quadratic()[0], logistic()], ids=["quadratic", "logistic"])
 @pytest.mark.parametrize("rule", [Backtracking(), LineSearch()], ids=repr)
 def test_closure_rules_never_increase_the_objective(f, rule):

@@ -95,7 +95,7 @@ def _stale(W: Array, rounds: int, largest: int, lr: float = ETA) -> Array:
     return X
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @on_every_graph
 def test_stale_gossip_trajectory(parts: Parts) -> None:
     nodes, _ = _rounds(parts, StaleGossip(3), 101)
@@ -139,7 +139,6 @@ def test_late_rows_are_sent_once(parts: Parts) -> None:
     assert mix.traffic.bytes_sent == mix.traffic.messages * D * 8
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @on_every_graph
 def test_delays_do_not_move_the_fixed_point(parts: Parts) -> None:
@@ -204,7 +203,6 @@ def _ad_psgd(events: Iterator[tuple[int, int]], lr: float = ETA) -> tuple[Array,
     return X, stale
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @on_every_graph
 def test_ad_psgd_trajectory(parts: Parts) -> None:
@@ -215,7 +213,6 @@ def test_ad_psgd_trajectory(parts: Parts) -> None:
     assert (nodes.step, nodes.gradient_evals) == (101, 101 * N)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @on_every_graph
 def test_ad_psgd_trajectory_by_the_clock(parts: Parts) -> None:
@@ -235,7 +232,6 @@ class _PerNode:
         return self.seconds
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @on_every_graph
 def test_events_that_do_not_wait_for_each_other_commute(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -250,7 +246,6 @@ def test_events_that_do_not_wait_for_each_other_commute(parts: Parts, monkeypatc
     assert mix.exchanges < serial.exchanges or _graph(parts) is GRAPHS["star"]  # there the hub is in all of them
 
 
-@pytest.mark.sampled(1)
 @on_every_graph
 def test_an_event_is_two_messages(parts: Parts) -> None:
     _, mix = _rounds(parts, ADPSGD(), 7)
@@ -258,7 +253,6 @@ def test_an_event_is_two_messages(parts: Parts) -> None:
     assert mix.traffic.bytes_sent == mix.traffic.messages * D * 8
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @on_every_graph
 def test_averaging_in_pairs_keeps_the_mean(parts: Parts) -> None:

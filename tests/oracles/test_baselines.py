@@ -75,7 +75,6 @@ def find_vertices(G):
     return -RADIUS * np.sign(G) * np.eye(D)[np.abs(G).argmax(1)]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", [PGEXTRA, NIDS])
 def test_proximal_methods_match_their_recursions(strategy):
@@ -90,7 +89,6 @@ def test_proximal_methods_match_their_recursions(strategy):
     np.testing.assert_allclose(run.parameters(), X, rtol=0, atol=1e-12)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "L", "mu"), [(OPAPC(L=4.0, mu=0.2), 4.0, 0.2), (OPAPC(), 1 / LR, 1 / LR / 25)])
 def test_opapc_matches_its_recursion(strategy, L, mu):
@@ -123,7 +121,6 @@ def test_opapc_refuses_sets_and_regularizers(problem):
         gs.minimize(lambda x: (x * x).sum(), torch.ones(2), strategy=OPAPC(), lr=LR, **problem)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"penalty": 0.1, "augmented": True}, {"stochastic": True}])
 def test_fedfw_matches_its_recursion(settings):
@@ -144,7 +141,6 @@ def test_fedfw_matches_its_recursion(settings):
     assert run.last["lmo_calls"] == N * STEPS
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("batch_size", "stochastic"), [(M - 1, True), (M, False)])
 def test_fedfw_is_stochastic_if_a_batch_is_smaller_than_the_data(batch_size, stochastic):
@@ -153,7 +149,6 @@ def test_fedfw_is_stochastic_if_a_batch_is_smaller_than_the_data(batch_size, sto
     np.testing.assert_array_equal(chosen.parameters(), given.parameters())
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("convex", [True, False])
 def test_dstofw_matches_its_recursion(convex, monkeypatch):
@@ -194,7 +189,7 @@ def test_frank_wolfe_strategies_refuse_rules_that_need_the_objective():
             strategy(step_size=gs.optim.step_sizes.LineSearch())
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(
     ("strategy", "steps", "settings", "problem"),
@@ -212,7 +207,7 @@ def test_exact_methods_reach_the_optimum_of_cvxpy(strategy, steps, settings, pro
     assert np.abs(run.parameters() - lasso.solve(**problem)).max() < 1e-7
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(
     ("strategy", "batch_size", "fraction"), [(DstoFW, 20, 1e-3), (FedFW, None, 0.05), (FedFW, 10, 0.05)]

@@ -47,7 +47,6 @@ def _characteristic(method: str) -> Any:
     return KNOWN[method].characteristic
 
 
-@pytest.mark.sampled(17)
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.parametrize("method", MEASURED)
 def test_every_eigenspace_follows_the_polynomial(method: str, graph: str) -> None:
@@ -68,7 +67,7 @@ def test_many_local_steps_have_a_limit() -> None:
     assert stability_limit(claims.characteristic, [1.0, 0.5, -0.3]) == pytest.approx(2)
 
 
-@pytest.mark.sampled(1, expensive=["atc-ring", "DmSGD-ring", "GT-momentum-star"])
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", ["ring", "star"])
 @pytest.mark.parametrize("method", MEASURED)
 def test_strategies_converge_below_the_step_limit_and_diverge_above(method: str, graph: str) -> None:
@@ -84,7 +83,6 @@ def test_strategies_converge_below_the_step_limit_and_diverge_above(method: str,
         assert late > 20 * early if grows else late < early / 20
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("graph", ["ring"])
 @pytest.mark.parametrize("method", MEASURED)
 def test_measured_rate_matches_the_claimed_rate(method: str, graph: str) -> None:

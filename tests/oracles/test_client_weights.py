@@ -60,7 +60,6 @@ def _run(config: dict[str, Any], folder: Path) -> Any:
     return run
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "params"),
@@ -94,7 +93,6 @@ def test_only_participating_clients_are_weighted(tmp_path: Path) -> None:
     assert np.abs(run.parameters() - x).max() <= 1e-12
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["FedAvg", "SCAFFOLD", "DiLoCo", "AllReduce"])
 def test_equal_shards_give_equal_weights_bitwise(name: str, tmp_path: Path) -> None:
@@ -107,7 +105,6 @@ def test_equal_shards_give_equal_weights_bitwise(name: str, tmp_path: Path) -> N
     assert one.summary["warnings"] == []
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["SCAFFOLD", "AllReduce"])
 def test_client_weights_do_not_depend_on_the_process_layout(name: str) -> None:

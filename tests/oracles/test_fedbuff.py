@@ -141,7 +141,6 @@ def test_the_server_has_the_mean_statistics_of_its_results():
     assert run.model()[0].running_mean.item() == pytest.approx((0.5 + 1.0) / 2)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["auto", "loop"])
 def test_bits_survive_other_processes_and_a_resume(engine):

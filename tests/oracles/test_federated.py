@@ -47,7 +47,7 @@ def test_federated_trajectories_match_their_recursions(method: str, graph: str, 
     assert np.abs(X - recursion(STEPS, everyone, graph)).max() <= 1e-10
 
 
-@pytest.mark.sampled(1, cover=["method", "steps"])
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [7, 22, 62])
 @pytest.mark.parametrize("method", METHODS)
 def test_trajectories_with_absent_nodes_match_their_recursions(method: str, steps: int, tmp_path: Path) -> None:
@@ -57,7 +57,6 @@ def test_trajectories_with_absent_nodes_match_their_recursions(method: str, step
     assert np.abs(X - recursion(steps, absences, "ring")).max() <= 1e-10
 
 
-@pytest.mark.sampled(0, expensive=["SCAFFOLD-3-0.8-0.5-away", "Scaffnew-0.3-away", "Scaffnew-0.2-server-away"])
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "links"),
@@ -99,7 +98,6 @@ def test_fixed_point_of_local_steps(strategy: dict[str, Any], tmp_path: Path) ->
     assert np.abs(expected - optimum(N)).max() > 1e-2
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "other", "graph", "tolerance"),
@@ -167,7 +165,6 @@ def test_federated_traffic_matches_the_expected_counts(
     assert last["bytes_sent"] == messages * rows * D * 8
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("probability", [0.3, 0.9])
 def test_expected_traffic_of_random_participation(probability: float) -> None:
@@ -226,7 +223,6 @@ def test_random_participation_waits_only_for_awake_neighbors(tmp_path: Path) -> 
     assert last["sim_time"] == pytest.approx(time.max(), abs=1e-12)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["FedAvg, 4 steps of a half", "SCAFFOLD of a half", "DiLoCo"])
 def test_the_server_is_the_same_on_every_process(method: str) -> None:

@@ -92,7 +92,6 @@ def train(model, data, strategy, optimizer=MOMENTUM_SGD, **settings):
     return gs.train(model, gs.per_node(data), strategy=strategy, optimizer=optimizer, **settings)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "plain", "rows"),
@@ -132,7 +131,6 @@ class Anchored(torch.optim.SGD):
         super().step()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [partial(torch.optim.Adagrad, lr=LR, initial_accumulator_value=0.1), Anchored])
 def test_reset_restores_the_state_that_a_constructor_creates(optimizer):
@@ -141,7 +139,6 @@ def test_reset_restores_the_state_that_a_constructor_creates(optimizer):
     torch.testing.assert_close(results.model().state_dict(), run_plain_loop(model, data, optimizer))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["loop", "stacked", "fast"])
 def test_momentum_has_no_effect_if_it_is_reset_after_every_step(engine):
@@ -175,7 +172,6 @@ def test_constant_buffers_are_not_sent():
     assert last["bytes_sent"] == ROUNDS * 2 * len(data) * sum(p.nbytes for p in model.parameters())
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("strategy", "models"), [(Scaffnew(1.0, over="server"), 2), (StreamingDiLoCo(1, 2, delay=0), 1)]
 )

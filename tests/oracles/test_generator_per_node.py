@@ -97,7 +97,6 @@ def _play(behaviour: Any, learners: list[Learner], W: np.ndarray[Any, Any]) -> N
         sent = following
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "behaviour"),

@@ -29,7 +29,7 @@ def _to_the_mean(steps: list[int], correct: bool = False) -> Array:
     return X
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "correct"),
     [

@@ -191,7 +191,7 @@ ONE_SIDED = {"drop": 0.2, "symmetric": False, "renormalise": "sender", "absences
 """Those who are there are strongly connected, so that each has weight left."""
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "links", "network"),
     [
@@ -212,7 +212,6 @@ def test_exact_methods_find_the_optimum_once_all_are_back(
     np.testing.assert_allclose(nodes.X.numpy(), np.tile(OPTIMUM, (N, 1)), rtol=0, atol=1e-9)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
@@ -252,7 +251,7 @@ M = L + D * 8 / BANDWIDTH
 TIMED = {"compute": C, "latency": L, "bandwidth": BANDWIDTH, "overlap": False}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "expected"),
     [
@@ -304,7 +303,7 @@ def test_a_round_without_anyone_passes(problem: str, tmp_path: Path) -> None:
     assert one.last["sim_time"] <= 30
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("links", "network", "strategy", "text"),
     [

@@ -17,7 +17,7 @@ def _work_in_temporary_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["ring", "directed_ring", nx.empty_graph(4)])
 def test_local_only_equals_gradient_descent_on_each_node(topology):
     random = np.random.default_rng(0)
@@ -50,7 +50,6 @@ class AnyGraph:
         nodes.X[:] = mix(nodes.X)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",

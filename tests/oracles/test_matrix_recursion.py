@@ -52,7 +52,7 @@ def _run(folder: Path, strategy: dict[str, Any], graph: str, steps: int, init: f
     return results
 
 
-@pytest.mark.sampled(len(METHODS))
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", ["ring", "star", pytest.param("path", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("method", METHODS)
 def test_trajectories_match_the_matrix_recursions(method: str, graph: str, tmp_path: Path) -> None:
@@ -168,7 +168,6 @@ def _quarter(X: Array) -> Array:
     return gradient(X) / 4
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("strategy", "recursion"), [("PushSum", _push_sum), ("PushDIGing", _push_diging)])
 def test_trajectory_on_a_directed_graph(strategy: str, recursion: Callable[..., Array], tmp_path: Path) -> None:
     expected = recursion(np.full((N, D), 0.7), _column_stochastic(), _quarter, 121)

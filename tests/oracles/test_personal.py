@@ -57,7 +57,6 @@ def train(folder, model, strategy, personal, steps, **options):
     return run
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("module", ["head", "norm"])
 def test_fedavg_equals_a_loop_over_state_dicts(tmp_path, module):
@@ -84,7 +83,6 @@ def test_fedavg_equals_a_loop_over_state_dicts(tmp_path, module):
     assert run.last["consensus"] < 1e-28
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GossipThenLocal"])
 def test_gossip_equals_a_recursion(tmp_path, strategy):
@@ -187,7 +185,6 @@ def test_decentralized_refuses_a_pattern_without_a_match():
         gs.Decentralized(model, torch.optim.SGD(model.parameters(), lr=LR), personal=["fc.*"])
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "document",

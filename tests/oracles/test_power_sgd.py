@@ -55,7 +55,7 @@ def descend(model, x, shard, steps):
     return x
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("local_steps", [1, 3])
 @pytest.mark.parametrize(("rank", "matrices", "numbers"), [(2, [0, 2], 40 + 8 + 22 + 3), (3, [0], 60 + 8 + 24 + 3)])
 def test_parameters_equal_those_of_the_hook(rank, matrices, numbers, local_steps, request, tmp_path, monkeypatch):

@@ -63,7 +63,7 @@ def find_remaining(round_):
     return np.isin(range(N), REMAINING) | (round_ < 1)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_reported_model_equals_a_plain_loop(train, name):
     strategy, plain = METHODS[name]
@@ -73,7 +73,7 @@ def test_reported_model_equals_a_plain_loop(train, name):
     assert results.runs[0].last["train_loss"] == compute_loss(x)
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TOLERANT)
 def test_every_strategy_reports_its_remaining_nodes(train, name):
     optimizer = subjects.choose_optimizer(name) if name in subjects.OWN_STEPS else None
@@ -107,7 +107,6 @@ def test_gossip_under_churn_reports_all_nodes(train):
     assert run.last["train_loss"] == compute_loss(run.parameters().mean(0))
 
 
-@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("strategy", "attackers", "reported"),
     [("LocalThenGossip", [1], [2, 4]), ("LocalThenGossip", REMAINING, [0, 3]), ("FedAvg", REMAINING, REMAINING)],
@@ -143,7 +142,6 @@ def test_buffers_and_merge_leave_out_absent_nodes(tmp_path, monkeypatch):
     torch.testing.assert_close((norm.running_mean, norm.running_var), (inputs.mean(0), inputs.var(0)))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", federated.spec("FedAvg", local_steps=2, participation=0.5)])
 def test_layout_and_resume_hold(strategy):

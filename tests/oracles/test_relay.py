@@ -72,7 +72,7 @@ def _run(config: dict[str, Any]) -> Any:
     return run
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("divide_by", ["nodes", "received"])
 @pytest.mark.parametrize("tree", TREES)
 def test_relay_sgd_matches_its_recursion(tree: str, divide_by: str, tmp_path: Path) -> None:
@@ -132,7 +132,6 @@ def test_relay_averages_half_steps_delayed_by_distance(tree: str) -> None:
         assert np.abs(_relay_sum(TREES[tree], halves[: t + 1]) - expected).max() <= 1e-12
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("tree", TREES)
 def test_relay_reaches_the_optimum_of_heterogeneous_functions(tree: str, tmp_path: Path) -> None:
@@ -179,7 +178,6 @@ def test_relay_takes_the_time_of_a_neighbor_exchange(tmp_path: Path) -> None:
     assert _run(config).history[-1]["sim_time"] == 10.0
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("network", "complaint"),
     [

@@ -42,7 +42,6 @@ def mix_nearest(R: np.ndarray) -> np.ndarray:
     return np.array([np.mean(sorted(R, key=lambda other: np.linalg.norm(other - row))[:-2], axis=0) for row in R])
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize(("count", "columns"), [(3, 5), (4, 16), (11, 37), (200, 20)])
 def test_trimmed_mean_cuts_values_that_are_not_finite_like_numpy(count, columns, dtype) -> None:
@@ -74,7 +73,6 @@ def test_rules_survive_extreme_rows(rule: RobustRule, value: float) -> None:
     assert rule(make_neighborhood(np.vstack([ROWS[:5], np.full((2, 3), value)]))).abs().max() <= 3
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("params", "rule"),
     [
@@ -92,7 +90,6 @@ def test_attacked_server_matches_numpy(params: dict[str, Any], rule: Any) -> Non
     np.testing.assert_allclose(final(attacked(method("FedAvg", **params), "ipm")), [x] * 7, atol=1e-14)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["DSGD", "AllReduce"])
 def test_label_flip_equals_training_on_flipped_labels(strategy: str) -> None:
     inputs, labels = torch.from_numpy(np.random.default_rng(0).normal(size=(18, 4))), torch.arange(18) % 3
@@ -108,7 +105,6 @@ def test_label_flip_equals_training_on_flipped_labels(strategy: str) -> None:
     assert np.array_equal(testing.rounds.trajectory(poisoned, 3), testing.rounds.trajectory(configure(flipped), 3))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "network", [{"compression": TOP_2}, {"links": spec("gossipsim.network.Links", latency=1.0)}], ids=["TopK", "dense"]
@@ -123,7 +119,6 @@ def test_attacked_server_obeys_the_layout_and_resume_laws(network: dict[str, Any
 ONE_PEER = {"topology": "gossipsim.network.OnePeerExponential"}
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("experiment", "message"),
     [

@@ -63,7 +63,6 @@ def test_phases_gamma_and_merge_with_their_planned_traffic() -> None:
     assert [phase["round"] for phase in run.summary["network"]["phases"]] == [0, 2, 4]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "topology",
     [
@@ -137,7 +136,7 @@ RULES = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", FORGED)
 @pytest.mark.parametrize("name", RULES)
 def test_robust_rules_match_numpy_under_attacks(name: str, attack: str) -> None:
@@ -152,14 +151,13 @@ def test_robust_rules_match_numpy_under_attacks(name: str, attack: str) -> None:
     np.testing.assert_allclose(final(attacked(method(name, **params), attack)), X, atol=1e-13)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", list(RULES)[1:])
 def test_robust_rules_survive_a_custom_nan_attack(name: str) -> None:
     experiment = attacked(method(name, **RULES[name][0]), lambda seen: seen.own * torch.nan)
     assert abs(final(experiment)).max() < abs(C).max()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_a_large_radius_is_plain_gossip(dtype: str) -> None:
     both = method("ClippedGossip", radius=1e9), method("DSGD")
@@ -177,7 +175,6 @@ def test_metrics_and_the_mean_model_cover_honest_nodes() -> None:
     np.testing.assert_allclose(next(run.model().parameters()).detach(), mean)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "experiment",
@@ -193,7 +190,7 @@ def test_schedules_and_attacks_obey_the_layout_and_resume_laws(experiment: dict[
     assert testing.resume(experiment) > 0
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("experiment", "message"),
     [
@@ -217,7 +214,6 @@ def test_invalid_schedules_and_attacks_are_rejected(experiment: dict[str, Any], 
         preflight(plan(experiment))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("named", "written_out"),
     [
@@ -235,7 +231,6 @@ def test_published_names_match_their_explicit_configurations(named: Any, written
     assert np.array_equal(*(final(small(one, {"batch_size": 2})) for one in (named, written_out)))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("name", "wanted"), [("DeMuon", "Muon"), ("DeFW", "FrankWolfe"), ("NoLoCo", "RandomMatching")])
 def test_a_name_without_its_other_part_warns(name: str, wanted: str) -> None:
     warnings = preflight(plan(small(method(name), topology="ring"))).warnings

@@ -70,7 +70,7 @@ def run_ditto(steps, shared=15):
     return states
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("personal", "processes"),
     [(None, 1), ("bias", 1), *(pytest.param(name, 2, marks=pytest.mark.slow) for name in (None, "bias"))],
@@ -100,7 +100,6 @@ def test_metrics_and_models_are_those_of_the_server_and_of_the_nodes(personal, p
     np.testing.assert_allclose([to_row(run.model(node)) for node in range(N)], V, rtol=0, atol=1e-14)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("keep_nodes", [True, False])
 def test_targets_and_the_best_model_follow_the_server(keep_nodes):

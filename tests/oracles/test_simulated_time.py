@@ -112,7 +112,6 @@ def test_gradients_and_messages_overlap() -> None:
     assert seconds("gossipsim.strategies.LocalThenGossip", links) == 3 + 2
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("collective", "rows"),
     [(None, 2 * (N - 1)), ("all_to_all", N * (N - 1)), ("ring", 2 * (N - 1)), ("tree", 2 * (N - 1)), ("server", 2 * N)],

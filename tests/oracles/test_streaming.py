@@ -80,7 +80,7 @@ def play(folder: Path, steps: int, links: dict[str, Any] | None = None, **params
     return run
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [9, 62])
 @pytest.mark.parametrize(
     ("params", "expected"),
@@ -135,7 +135,7 @@ def test_traffic_is_that_of_the_fragments(tmp_path: Path) -> None:
     assert signs["bytes_sent"] == 4 * 2 * N * (8 + 1)  # a scale, and a byte of signs
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("over", ["server", "graph"])
 @pytest.mark.parametrize(("latency", "delay"), [(0.4, 1), (0.4, 2), (1.5, 1), (1.5, 2)])
 def test_messages_travel_during_the_delay(over: str, latency: float, delay: int, tmp_path: Path) -> None:
@@ -148,7 +148,6 @@ def test_messages_travel_during_the_delay(over: str, latency: float, delay: int,
         assert last["sim_time"] == pytest.approx(5 * (4 + waits))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("after", [4, 5, 6, 7])
 def test_a_run_that_is_cut_off_within_a_delay_resumes_to_the_same_bytes(after: int) -> None:
@@ -178,7 +177,6 @@ def test_streaming_diloco_rejects_invalid_parameters(params: dict[str, Any], mes
         StreamingDiLoCo(**params)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["StreamingDiLoCo", "DiLoCo", "FedAvg", "LocalThenGossip", "CHOCO", "ClippedGossip", "RobustGossip"]

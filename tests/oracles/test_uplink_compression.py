@@ -67,7 +67,7 @@ CASES = {
 }
 
 
-@pytest.mark.sampled(1, slow=6)
+@pytest.mark.slow
 @pytest.mark.parametrize("feedback", [False, True], ids=["plain", "error feedback"])
 @pytest.mark.parametrize("case", CASES)
 def test_compressed_trajectory_and_bytes_match_the_recursion(case, feedback, tmp_path):
@@ -84,7 +84,7 @@ def test_compressed_scaffold_reaches_the_optimum(tmp_path):
     assert np.abs(run.parameters() - optimum(N)).max() <= 1e-8
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_compressed_uplink_obeys_the_laws(case):
     config = experiment("MLP, stochastic Frank-Wolfe", nodes=4)

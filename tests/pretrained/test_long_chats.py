@@ -28,7 +28,6 @@ def build_chat(answers: int) -> list[dict[str, str]]:
     return [{"role": role, "content": f"{role} é {k}"} for k in range(answers) for role in ("user", "assistant")]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("max_length", [None, 45, 130])
 @pytest.mark.parametrize("name", TURNS)
 def test_long_chat_has_the_labels_of_its_answers(name: str, max_length: int | None) -> None:
@@ -57,7 +56,6 @@ def measure_work(turn: str, answers: int, max_length: int | None) -> tuple[int, 
     return messages, characters
 
 
-@pytest.mark.sampled(1, expensive=["last thought", "moving system message"])
 @pytest.mark.parametrize("name", [name for name in TURNS if name != "numbered"])
 def test_work_is_linear_and_tokenizing_stops_at_the_cut(name: str) -> None:
     short, long = (measure_work(TURNS[name], answers, None) for answers in (20, 80))
@@ -73,7 +71,6 @@ def list_warnings(turn: str, last_sample: dict[str, Any]) -> str:
     return " ".join(fit(build_gpt(vocab_size=len(tokenizer)), samples, tokenizer).assumptions)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "tools", "expected"),

@@ -51,7 +51,7 @@ CASES = {
 }
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_loss_and_accuracy_are_sums_over_the_labels(case: str) -> None:
     build, entries = CASES[case]
@@ -113,7 +113,6 @@ def test_perplexity_in_parts_follows_from_the_loss(monkeypatch: pytest.MonkeyPat
     assert run.history[-1]["test_perplexity"] == pytest.approx(math.exp(run.history[-1]["test_loss"]), rel=1e-9)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 # The new name of this method is missing in the oldest supported versions of transformers.
 @pytest.mark.filterwarnings("ignore:`gradient_checkpointing_enable` is deprecated")

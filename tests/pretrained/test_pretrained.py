@@ -77,7 +77,6 @@ def test_models_share_the_base_and_draw_their_own_heads() -> None:
     assert weights[1].any()
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -109,7 +108,6 @@ def test_code_of_a_model_is_not_run_by_default() -> None:
     assert not Path("ran").exists()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("freeze_a", [False, True])
 def test_lora_error_is_that_of_the_merged_weights(freeze_a: bool) -> None:

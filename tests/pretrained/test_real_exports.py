@@ -36,7 +36,6 @@ def train_and_export(name: str, data: Any, **options: Any) -> Any:
     return run.model()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("name", "head", "data"),
     [

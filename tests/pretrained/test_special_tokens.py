@@ -71,7 +71,6 @@ def test_chat_without_a_template_is_refused() -> None:
         encode_chat(build_tokenizer(), CHAT, {}, None)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("sample", "max_length", "expected"),
     [

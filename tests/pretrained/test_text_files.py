@@ -42,7 +42,7 @@ def read_first_sample(task: DatasetTask) -> Any:
     return task.sources["train"][0].samples([0])[0]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("labels", "expected", "job"),
     [
@@ -137,7 +137,6 @@ def test_instructions_get_headings_without_a_chat_template() -> None:
     assert sample["instruction"] == "### Instruction:\nred\n\n### Input:\ncat\n\n### Response:\n"
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("sample", "job", "advice"),
     [

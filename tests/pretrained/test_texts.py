@@ -89,7 +89,6 @@ def test_configuration_classifies_texts_of_a_csv_file() -> None:
     ].keys()
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", ["csv", "jsonl", "json", "parquet", "frame", "columns", "pair", "hugging face"])
 def test_every_form_of_data_gives_the_same_batch(form: str) -> None:
     import datasets

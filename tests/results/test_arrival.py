@@ -157,7 +157,7 @@ def solve(curvatures, centers, dtype, scale, offset, **options):
     return gs.minimize(functions, x0, optimum=torch.tensor(optimum, dtype=dtype), eval_every=2, **options), optimum
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dtype", "scale", "offset", "steps", "tol"),
     [

@@ -97,7 +97,7 @@ def test_cell_without_the_metric_of_the_figure_is_still_guarded(gate):
     assert gate(study(0.9), study(0.3), "--metric", "test_f1")[0] == 0
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [1, 3])
 @pytest.mark.parametrize("figure", ["consensus", "train_loss"])
 def test_first_figure_adds_its_metric_to_the_main_one(gate, figure, seeds):

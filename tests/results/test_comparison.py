@@ -88,7 +88,7 @@ def test_compare_difference_matches_the_raw_files(pair: tuple[Path, Path]) -> No
     assert ring["change"]["high"] == pytest.approx(wanted.confidence_interval(0.95).high)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("accuracy", "more", "code"),
     [
@@ -145,7 +145,6 @@ def test_compare_rejects_bad_usage(pair: tuple[Path, Path], tmp_path: Path) -> N
     assert "the nearest is digits · M · Adam · ring" in text
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("names", "code", "code_as_subset", "nearest"),
     [

@@ -89,7 +89,6 @@ CASES = {
 }
 
 
-@pytest.mark.sampled(13)
 @pytest.mark.parametrize(("verdict", "columns"), CASES.values(), ids=CASES)
 def test_verdict_of_a_history(verdict, columns) -> None:
     for unit in (1.0, 2.0**-40, 2.0**40):

@@ -65,7 +65,7 @@ def read_plot(metric, **options):
     return np.concatenate([np.asarray(line.get_ydata(), dtype=float) for line in axes.lines])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("metric", FACTORS)
 def test_every_view_has_the_same_values(metric):
     factor = FACTORS[metric]
@@ -129,7 +129,6 @@ SWEPT = make_results(
 )
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("name", "value"),
     [

@@ -37,7 +37,6 @@ def test_renaming_removes_only_generated_files(tmp_path):
     assert "renamed" in (directory / "results.csv").read_text()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [{}, TUNED])
 def test_resumed_call_keeps_the_report(changes, tmp_path):

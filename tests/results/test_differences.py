@@ -48,7 +48,6 @@ def enter(**options):
     return make_results(*build_method("gossip"), *build_method("mine", **options), swept=["strategy"])
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("options", "text"),
     [

@@ -53,7 +53,7 @@ def describe(results):
     return [f"{run.labels['optimizer']} {run.labels['cell']} {run.seed}" for run in results.runs]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second", "swept", "runs"),
     [
@@ -160,7 +160,6 @@ def test_environment_describes_the_commands_that_made_the_runs(pending, adds, in
     assert merged == {"command": "a && b" if adds else "b", "cores": 2 if pending else 1}
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("name", "content", "change"),
     [

@@ -19,7 +19,6 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, pytest.param({"shuffle": False}, marks=pytest.mark.slow)])
 def test_seeds_with_equal_samples_and_code_join(options):
@@ -30,7 +29,7 @@ def test_seeds_with_equal_samples_and_code_join(options):
     assert (list_seeds(results), results.swept) == ([[0, 1]], [])
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second"),
     [({}, {"shift": 1.0}), ({}, {"weight": 1}), ({}, {"scale": 2.0}), ({"shuffle": False}, {"shuffle": True})],

@@ -119,7 +119,6 @@ def solve_lasso_in_float32():
     )
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "program", [minimize_with_number, start_at_optimum, pytest.param(solve_lasso_in_float32, marks=pytest.mark.slow)]

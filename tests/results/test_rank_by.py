@@ -142,7 +142,6 @@ def test_sparse_evaluations_give_no_asterisk(every, is_clear):
     assert Contest(rank(BYTES, *runs).cells, BYTES).overall.is_clear == is_clear
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("name", "message"),
     [
@@ -169,7 +168,6 @@ def test_name_that_only_the_records_refute_loses_no_run(tmp_path, capsys):
     assert gs.run(study | {"rank_by": "test_loss"}, resume=True).runs[0].timing == stored.runs[0].timing
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("selection", [{}, {"seeds": [7]}], ids=["one stage", "two stages"])
 def test_stored_study_keeps_its_winner_until_it_runs_again(selection, tmp_path):
@@ -192,7 +190,6 @@ def test_stored_study_keeps_its_winner_until_it_runs_again(selection, tmp_path):
     assert _join_results([stored, again], assume_equal=False).selections[0].chosen.params == {"lr": 0.05}
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("error", ["suboptimality", "distance"])
 def test_target_keeps_the_note_that_no_node_has_the_averaged_model(error, tmp_path, capsys):
     document = config(strategy="gossipsim.strategies.LocalOnly", targets={error: [100]})

@@ -96,7 +96,7 @@ def test_negated_error_tunes_instead_of_the_loss_only_if_it_is_declared(modes, l
     assert winner.tuned["params"] == {"lr": lr}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("has_task", [False, True])
 def test_advice_on_a_direction_works_in_train(has_task):
     model = torch.nn.Linear(3, 3)

@@ -92,7 +92,6 @@ def test_code_needs_an_archive():
     assert "--with-code needs an archive" in invoke("export", ".", "-o", "a.csv", "--with-code", code=2)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("other", "seeds"), [({}, [[0, 1]]), ({"weight": 1}, [[0], [1]]), ({"shift": 1}, [[0], [1]])])
 def test_archives_join_as_their_folders_do(other, seeds):

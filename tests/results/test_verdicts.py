@@ -259,7 +259,7 @@ def count_claims(methods, seeds, noise, trials, lead=0.0):
     return counts
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("noise", ["normal", "counts", "diverged", "raised"])
 @pytest.mark.parametrize(("methods", "seeds"), [(2, 2), (2, 10), (3, 3), (4, 5), (7, 2), (7, 10)])
 def test_equal_methods_get_at_most_five_percent_false_claims(methods, seeds, noise):

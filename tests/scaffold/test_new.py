@@ -41,7 +41,6 @@ def fresh_modules(folder: Path) -> Iterator[None]:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.usefixtures("fresh_modules")
 def test_generated_tests_pass(folder: Path, kind: str) -> None:

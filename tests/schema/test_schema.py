@@ -30,7 +30,6 @@ def validator(document: str) -> Any:
     return jsonschema.Draft202012Validator(build_document_schema(document))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("document", DOCUMENTS)
 def test_schema_is_valid(document: str) -> None:
@@ -118,7 +117,6 @@ def _keys(value: Any, path: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
             yield from _keys(each, path)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("document", DOCUMENTS)
 def test_every_key_is_described(document: str) -> None:
     """Those of the files; a class's own params have what its docstring says."""
@@ -142,7 +140,6 @@ def test_class_paths_are_suggested_with_descriptions() -> None:
     assert "gossipsim.strategies.CHOCO" not in strategies, "it needs a compressor, so that the bare path will not do"
 
 
-@pytest.mark.sampled(6)
 @pytest.mark.parametrize("kind", KIND_NAMES)
 def test_params_are_those_of_the_signatures(kind: str) -> None:
     for part in list_builtin_parts(kind):

@@ -229,7 +229,7 @@ def folder(tmp_path_factory):
     return tmp_path_factory.mktemp("effects")
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("function", "strategy", "argument"), CASES)
 def test_argument_acts_or_is_named(function, strategy, argument, folder, monkeypatch, request, capsys):
     monkeypatch.chdir(folder)

@@ -15,7 +15,6 @@ WITH_OWN_DATA = [
 ]
 
 
-@pytest.mark.sampled(0, expensive=["equitopo", "language_topologies", "noloco", "pruning_tuning"])
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WITH_OWN_DATA)
 def test_shipped_experiment_uses_its_settings(name):

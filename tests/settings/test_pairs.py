@@ -305,7 +305,6 @@ CALLS = [
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("api", "options", "pairs"), CALLS)
 def test_options_hold_together_or_are_refused_by_name(api, options, pairs, tmp_path, monkeypatch, record_property):
     monkeypatch.chdir(tmp_path)

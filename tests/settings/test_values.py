@@ -36,7 +36,6 @@ class CentralFrankWolfe(Strategy):
         nodes.X[:] = nodes.X + nodes.step_size() * (nodes.lmo(mix.average(nodes.grad())) - nodes.X)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("settings", "rule"),
     [
@@ -166,7 +165,6 @@ class Averaging(Strategy):
         nodes.X[:] = mix.through_server(nodes.X, mix.present)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("personal", [None, ["head.*"]])
 def test_through_server_treats_buffers_as_fedavg_does(personal):
@@ -222,7 +220,6 @@ def interrupt_and_resume(monkeypatch, keeps_rows, processes):
     return whole, minimize(strategy=Fading(keeps_rows), processes=processes[1], resume=True, **settings)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("keeps_rows", "processes"), [(True, (1, 1)), (False, (2, 1)), (False, (1, 2))])
 def test_attributes_and_used_operations_survive_a_resume(keeps_rows, processes, monkeypatch, capsys):
@@ -232,7 +229,6 @@ def test_attributes_and_used_operations_survive_a_resume(keeps_rows, processes, 
     assert resumed.run.summary["warnings"] == []
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [(2, 2), (1, 2)])
 def test_attributes_of_the_hosted_nodes_give_the_same_result_in_any_layout(processes, monkeypatch, capsys):

@@ -21,7 +21,6 @@ SOAKS = {
 }
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("promise", SOAKS)
 def test_soak(promise: str) -> None:

@@ -80,14 +80,12 @@ def store():
     return read_code("exp")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("form", [lambda cls: cls(), lambda cls: cls, partial, lambda _: "anchor.method.Damped"])
 def test_modules_are_stored_however_a_part_is_passed(method, form):
     assert read_code(train(strategy=form(method.Damped)).directory) == FILES
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("old", "new"), [("0.75", "0.5"), ("10", "5"), ("1 / 3", "1 / 4"), ("def", "d e f")])
 def test_edit_after_the_import_is_not_stored(old, new):
     Path("anchor/helper.py").write_text(HELPER.replace(old, new))
@@ -181,7 +179,6 @@ def test_co_author_gets_a_line_that_loads_the_model(method):
     assert torch.equal(gs.load(results.directory).model().weight, expected)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("argv", [["/lib/ipykernel_launcher.py", "-f", "kernel.json"], ["-c"], [""]])
 def test_interactive_call_has_no_command(monkeypatch, argv):

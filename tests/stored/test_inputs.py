@@ -74,7 +74,7 @@ CROSSED = itertools.product(
 )
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("place", "part", "form", "entrance"), [case for case in CROSSED if is_possible(*case)])
 def test_result_follows_an_edit_and_is_reused_without_one(place, part, form, entrance, capsys):
     expression, edit, reason = PLACES[place]

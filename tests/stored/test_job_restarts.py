@@ -95,7 +95,6 @@ def run_job(restarts, die_at, **variables):
     return [int(step) for step in Path("steps.txt").read_text().split()]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("variables", [{}, {"NEW": "1"}])
 def test_a_restart_by_torchrun_keeps_its_finished_call_and_its_own_checkpoint(tmp_path, monkeypatch, variables):

@@ -81,7 +81,6 @@ def report_share(run):
     return {"progress": run.step / run.total}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("callback", "expected"), [(report_step, [0, 2, 4, 6]), (report_share, [0, 1 / 3, 2 / 3, 1])])
 def test_callback_that_reads_the_length_starts_from_step_0(callback, expected):
@@ -94,7 +93,6 @@ def test_callback_that_reads_the_length_starts_from_step_0(callback, expected):
     assert continues(longer, shorter) == (callback is report_step)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("part", ["forward", "compiled loss", "hook", "strategy"])
 def test_late_draws_continue(part):

@@ -26,7 +26,7 @@ def define(tmp_path, monkeypatch):
     return execute
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "edit"),
     [

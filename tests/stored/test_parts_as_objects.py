@@ -77,7 +77,7 @@ def vary_arguments(path):
             yield arguments | {parameter.name: parameter.default / 2 or 0.25}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", PART_KINDS)
 def test_every_part_is_built_again_from_json(kind):
     paths = [part.path for part in list_builtin_parts(kind) if part.path.startswith("gossipsim.")]
@@ -127,7 +127,6 @@ def outcome(results):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", OBJECTS)
 def test_stored_configuration_repeats_the_run_of_the_objects(name):
     results = train(**OBJECTS[name]())

@@ -67,7 +67,7 @@ def name_strategy(value):
     return value.func.__name__ if isinstance(value, partial) else None
 
 
-@pytest.mark.sampled(2, slow=10)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [

@@ -58,7 +58,7 @@ def run_plain_loop(method, W):
     return X
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "averagings"), [("local", 2), ("atc", 7), ("semi", 7), ("diging", 7), ("defw", 8)])
 def test_three_exchanges_apply_the_cube_and_are_paid_for(method, averagings):
     run = train(METHODS[method](exchanges=3))
@@ -89,7 +89,6 @@ def test_max_age_refuses_several_exchanges(cls):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("method", METHODS)
 def test_bits_do_not_depend_on_the_processes(method):
     one, two = (train(METHODS[method](exchanges=3), processes=count, name=f"on_{count}") for count in (1, 2))
@@ -98,7 +97,6 @@ def test_bits_do_not_depend_on_the_processes(method):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs the kernel's count of written bytes")
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("method", ["local", "atc", "diging"])
 def test_bytes_sent_are_those_that_the_kernel_counts(method):
     def count_written():

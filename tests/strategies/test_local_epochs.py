@@ -24,7 +24,6 @@ def test_gossip_on_the_complete_graph_equals_fedavg():
     assert gossip.last["sample_gradients"] == 2 * 2 * len(gs.tasks.DigitsSupervisedTask().train)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "options",
     [

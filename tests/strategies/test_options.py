@@ -77,13 +77,12 @@ SERVERS = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("make", "options"), SERVERS.values(), ids=SERVERS)
 def test_server_methods_match_their_recursion(make, options):
     assert_close(run_rounds(make())[-1], run_server(**options))
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("optimizer", "lr"),
     [
@@ -112,7 +111,6 @@ def test_error_in_a_function_of_the_model_is_not_hidden():
         DiLoCo(outer_optimizer=lambda model: model.head).claims.outer.make(torch.nn.Linear(3, 4))
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("radius", [0.4, "ranked", "adaptive"])
 @pytest.mark.parametrize(("tolerated", "rank"), [(None, 2), (0, 4), (1, 3), (9, 1)])
 def test_clipped_gossip_chooses_its_radius(radius, tolerated, rank):
@@ -132,7 +130,6 @@ def test_robust_gossip_mixes_nearest_neighbors_first():
     assert_close(X[0], trim_mean(mix_nearest(LR * C), 0.2))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("nodes", [1, 6, 7, 11])
 def test_ceca_averages_a_step_within_one_period(nodes):
     class OneStep(CECA):

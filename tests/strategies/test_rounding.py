@@ -44,7 +44,7 @@ def measure_errors(name, dtype, lr, rounds):
     return [np.abs(nodes.X.numpy() - CENTERS.mean(0)).max() / LAST_DIGIT for nodes, _ in trajectory]
 
 
-@pytest.mark.sampled(1, slow=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["BEER", "D2", "EXTRA", "ExactDiffusion", "LTADMM", "NIDS", "OPAPC", "PGEXTRA", "Scaffnew"]
 )
@@ -53,7 +53,6 @@ def test_sums_of_disagreements_do_not_drift(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", EXACT)
 def test_four_times_the_steps_do_not_leave_the_optimum(name):
     lr = 0.1
@@ -141,7 +140,6 @@ class WrapsMoTEF(CHOCO):
     method = strategies.MoTEF
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "method", [ResetsEstimates, ReplacesInit, SendsExactEstimates, ReadsMessage, CHOCO, WrapsMoTEF]
 )
@@ -171,7 +169,6 @@ def test_tiny_rate_adds_no_rounding_error_to_the_momentum(name, momentum, share)
     assert nodes.rows(momentum).numpy() == pytest.approx(share * (CENTERS[0] - CENTERS), abs=2 * LAST_DIGIT)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["DecentLaM", "LTADMM", "NIDS", "PGEXTRA", "QGDSGDm", "Scaffnew"])
 def test_rates_of_zero_leave_the_mean_alone_and_training_continues(name):
     parts = build_parts("float32", "networkx.cycle_graph", 0.0)

@@ -19,7 +19,7 @@ def list_warnings(folder, path, values, word):
     return [warning for warning in caught if word in str(warning.message)]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "baseline", "other", "word"),
     [

@@ -31,7 +31,6 @@ def test_one_peer_exponential_graphs_average_exactly(tmp_path: Path) -> None:
     assert run.history[0]["consensus"] == pytest.approx(19, rel=0.2), "20 standard normal numbers"
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("weights", ["MetropolisHastings", "Metropolis"])
 def test_the_error_shrinks_by_the_slem_of_the_weights(weights: str, tmp_path: Path) -> None:
     network = {"nodes": 9, "topology": "gossipsim.network.ring", "weights": f"gossipsim.network.{weights}"}

@@ -108,7 +108,6 @@ def _on_disk(folder: Path) -> dict[str, Any]:
     return {"class": "datasets.load_from_disk", "params": {"dataset_path": str(folder)}}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "batches of dicts", "Hugging Face", "torchvision", "masked"])
 def test_results_do_not_depend_on_processes_or_lazy_loading(
@@ -296,7 +295,6 @@ class Positions(nn.Module):
         return logits.transpose(1, 2) if self.second else logits
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("params", "class_dim", "message"),
     [

@@ -53,7 +53,7 @@ def mean_loss(task, model, shards):
     return torch.stack(losses).mean() + (task.regularizer(model) if task.regularizer else 0)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("intercept", [False, True])
 @pytest.mark.parametrize("l2", [0.0, 1e-3])
 @pytest.mark.parametrize("objective", ["logistic", "softmax", "least_squares", "huber"])
@@ -75,7 +75,6 @@ def test_gradient_vanishes_at_the_optimum(sparse, objective, l2, intercept, path
     assert task.optimum(model, shards) is optimum  # found once
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("l2", [1e-3, 1.0])
 def test_hinge_optimum_matches_a_reference_solver(l2, paths):
@@ -115,7 +114,6 @@ def test_table_optimum_agrees_with_the_logistic_task(tmp_path):
         assert ours.value == pytest.approx(theirs.value, abs=1e-14)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("objective", ["logistic", "least_squares", "huber"])
 @pytest.mark.parametrize("ball", [L1(0.1), L2(0.1), L2(1e6)], ids=str)

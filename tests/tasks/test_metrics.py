@@ -125,7 +125,7 @@ SECOND = torch.tensor([0.3, -4.0, 0.2, -0.1])  # logits of the second class
 TARGET = torch.tensor([1, 0, 1, 1])
 
 
-@pytest.mark.sampled(10)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "output", "target"),
     [
@@ -200,7 +200,6 @@ def test_absent_classes_are_left_out_of_means(name: str, expected: Callable[[Ten
     assert float(found) == pytest.approx(expected(output.softmax(1), target), rel=1e-5)
 
 
-@pytest.mark.sampled(15)
 @pytest.mark.parametrize(
     ("name", "target", "defined"),
     [

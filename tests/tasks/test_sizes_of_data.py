@@ -20,7 +20,7 @@ class Claims(DigitsSupervisedTask):
         self.split = claim
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("claim", [{"train": 5000, "val": 0, "test": 1}, {"train": 100}, "80/20", None])
 def test_summary_records_the_actual_data_sizes(claim: Any, tmp_path: Path) -> None:
     task = spec(f"{__name__}.Claims", claim=claim)

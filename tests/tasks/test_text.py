@@ -58,7 +58,6 @@ def test_characters_are_numbered_in_their_order(tmp_path: Path) -> None:
         TextTask(tokens="words")
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["tokens.npy", "tokens.bin"])
 def test_token_files_are_memory_mapped(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stored = np.arange(1000, dtype=np.uint16) % 300

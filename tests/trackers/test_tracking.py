@@ -66,7 +66,6 @@ def records(place: Workplace, kind: str, seed: int = 0) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_tensorboard_has_the_values_of_the_files(place: Workplace, processes: int) -> None:

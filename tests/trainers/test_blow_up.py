@@ -101,7 +101,7 @@ def train(value, model=nn.Linear, local_steps=4, queries=False, **options):
     return run
 
 
-@pytest.mark.sampled(1, expensive=["shared memory-*", "gloo-*"])
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["nan", "1e12"])
 @pytest.mark.parametrize("part", PARTS)
 def test_exception_on_a_blown_up_model_is_divergence(part, value, processes):
@@ -113,7 +113,6 @@ def test_exception_on_a_blown_up_model_is_divergence(part, value, processes):
         assert run.history[-1]["val_loss"] is None
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
 def test_exception_on_a_sound_model_is_a_failure(part):
@@ -121,7 +120,6 @@ def test_exception_on_a_sound_model_is_a_failure(part):
         train("200", on_error="raise", **PARTS[part])
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", ["gloo"], indirect=True)
 @pytest.mark.parametrize("monitor", ["full", "light"])
@@ -135,7 +133,6 @@ def strict_square(x):
     return -torch.distributions.Normal(x, 1.0).log_prob(torch.zeros(2)).sum()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 def test_sweep_continues_after_a_function_refuses_nan(processes):
     rates = gs.sweep(1e9, 0.5)

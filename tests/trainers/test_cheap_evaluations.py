@@ -50,7 +50,6 @@ PROBLEMS = {
 }
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("problem", PROBLEMS)
 def test_models_measured_together_have_the_bits_of_single_ones(problem, monkeypatch):
@@ -193,7 +192,6 @@ def train_with_table(write):
     return train(WithTable(write), data, val=data, test=data, nodes=1, steps=1, batch_size=8)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("write", ["torch", "numpy"])
 def test_a_held_out_set_does_not_see_what_another_wrote_to_a_large_buffer(write):
     run = train_with_table(write)

@@ -27,7 +27,6 @@ def measure_by_hand(row, indices):
     return loss.item(), sum((p @ g + RADIUS * g.norm()).item() for p, g in pairs)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("optimizer", [FRANK_WOLFE, PROJECTED])
 def test_constrained_runs_use_the_subset_of_sgd_until_the_last_evaluation(optimizer, tmp_path):
     trainer = {"steps": 2, "eval_every": 1, "eval_samples": 20}

@@ -40,7 +40,6 @@ def measure_own(run, nodes):
     return np.array(values).T
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("processes", "engine"),

@@ -99,7 +99,6 @@ def test_metrics_of_the_nodes_own_models(local_eval: bool | int, evaluated: list
     assert not any(name.startswith("val_") for name in last)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("nodes", "local_eval"), [(NODES, False), (1, True)])
 def test_no_local_metrics_if_disabled_or_for_one_node(nodes: int, local_eval: bool, tmp_path: Path) -> None:
     config = _digits("gossipsim.models.LogisticRegression", nodes, local_eval=local_eval)

@@ -58,7 +58,6 @@ def test_early_stopping_keeps_the_interval_of_the_planned_length(tmp_path: Path)
     assert {b - a for a, b in itertools.pairwise(steps)} == {10}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("rule", "steps", "continues"), [("log", 120, True), ("auto", 45, True), ("auto", 100, False)])
 def test_longer_run_equals_a_fresh_one(tmp_path: Path, rule: str, steps: int, continues: bool) -> None:

@@ -49,7 +49,6 @@ def test_only_the_last_evaluation_decomposes_every_node(large, monkeypatch):
     assert STEPS + 1 + NODES <= len(calls) < STEPS + 1 + 3 * NODES
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["small", "own set", "own strategy", "compressed"])
 def test_other_runs_measure_every_node(case, monkeypatch, request):
@@ -71,7 +70,6 @@ def test_other_runs_measure_every_node(case, monkeypatch, request):
     assert len(calls) >= (STEPS + 1) * NODES
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("ends_early", [False, True])

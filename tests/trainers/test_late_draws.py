@@ -58,7 +58,6 @@ def test_late_draws_of_a_model_follow_the_seed():
     assert train(Forward, engine="loop") == first != train(engine="loop")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
 def test_late_draws_do_not_depend_on_the_script_or_the_processes(part):

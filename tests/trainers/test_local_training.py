@@ -98,7 +98,6 @@ def test_batches_are_reshuffled_in_every_pass() -> None:
     assert torch.equal(first.sort().values, second.sort().values)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("every", "expected"),
     [("step", [0.1 * 0.5**k for k in range(8)]), ("epoch", [0.1 * 0.5 ** (k // 3) for k in range(8)])],
@@ -122,7 +121,7 @@ def _schedule(name: str, **params: Any) -> dict[str, Any]:
 WARM_UP = _schedule("LinearLR", start_factor=0.25, total_iters=3)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "expected"),
     [
@@ -214,7 +213,6 @@ def test_gradients_in_bf16(tmp_path: Path) -> None:
         gossipsim.run(config)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking"])
 def test_accumulated_gradient_equals_that_of_the_batch(strategy: str, tmp_path: Path) -> None:
@@ -293,7 +291,7 @@ def _plain_lbfgs(config: dict[str, Any], steps: int, clip: float | None) -> np.n
     return torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("clip", [None, 1.0])
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GossipThenLocal"])
 def test_lbfgs_on_one_node_is_plain_lbfgs(strategy: str, clip: float | None, tmp_path: Path) -> None:
@@ -321,7 +319,6 @@ def test_corrected_direction_excludes_a_closure() -> None:
         gossipsim.run(config)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_an_optimizer_that_rebinds_its_parameters_equals_sgd(processes: int, tmp_path: Path) -> None:

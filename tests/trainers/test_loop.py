@@ -50,7 +50,7 @@ def list_steps(records):
     return " ".join(str(record["step"]) + "*" * ("within_round" in record) for record in records)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "nodes", "expected"),
     [
@@ -70,7 +70,6 @@ def test_evaluations_within_rounds_are_marked_and_repeated_if_they_decide(tmp_pa
     assert [record["count"] for record in run.history] == [record["step"] for record in run.timing]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("mixes_last", "keep_best", "expected"), [(False, False, "0 3 6"), (True, False, "0 3* 6"), (True, True, "0 3 6")]
 )
@@ -94,7 +93,6 @@ def test_each_field_has_its_own_steps(tmp_path):
     assert list_steps(run.nodes) == "0 4 6"
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("lr", "options", "last", "status"),
     [

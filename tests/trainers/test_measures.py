@@ -46,7 +46,6 @@ def compute_loss(row, inputs, labels):
     return cross_entropy(inputs.flatten(1) @ row[:640].view(10, 64).T + row[640:], labels)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("batch_size", "kept_outputs"), [(None, 1000), (16, 1000), (7, 15)])
 def test_metrics_cover_the_honest_nodes_however_the_work_is_divided(monkeypatch, batch_size, kept_outputs):
     monkeypatch.setattr(metrics, "MAX_OUTPUT_BYTES", 80 * kept_outputs)

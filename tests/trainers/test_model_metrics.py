@@ -38,7 +38,6 @@ def test_metrics_of_a_network_match_numpy_and_torch_prune(tmp_path: Path) -> Non
     assert [record["step"] for record in run.steps if "nonzeros" in record] == [0, 2, 4, 6]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_metrics_of_the_nodes_match_numpy(processes: int, tmp_path: Path) -> None:
@@ -55,7 +54,7 @@ def test_metrics_of_the_nodes_match_numpy(processes: int, tmp_path: Path) -> Non
     assert run.last["radius_share"] == pytest.approx(np.mean([np.abs(weight).sum() / 3 for weight, _ in models]))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("weights", "share"),
     [

@@ -60,7 +60,7 @@ def test_light_monitoring_detects_divergence_between_evaluations(tmp_path: Path)
     assert run.summary["diverged"]["step"] <= run.history[-1]["step"] == run.frames()[-1]["step"] < 20
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
@@ -91,7 +91,6 @@ def test_timing_has_the_bytes_between_processes_by_account(tmp_path: Path) -> No
     assert [record["sim_time"] for record in run.timing] == [record["sim_time"] for record in run.history]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"ema": 0.9}, {"merge": True}, {"log": {"drift": 5}}])
 def test_light_records_depend_neither_on_processes_nor_on_a_resume(settings: dict[str, Any]) -> None:

@@ -54,7 +54,6 @@ def drawing(**trainer: Any) -> dict[str, Any]:
     return config(task=task, model=f"{HERE}.Dropped", nodes=4, trainer=params)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("trainer", [{}, {"accumulate": 2}])
 def test_non_torch_random_numbers_do_not_depend_on_the_processes(trainer: dict[str, Any], tmp_path: Path) -> None:

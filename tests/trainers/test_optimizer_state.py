@@ -31,7 +31,7 @@ def _config(
     )
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["local", "mixed"])
 @pytest.mark.parametrize("local_steps", [1, 5])
 def test_mixed_momentum_matches_a_recursion(policy: str, local_steps: int, tmp_path: Path) -> None:
@@ -56,7 +56,6 @@ def test_mixed_momentum_matches_a_recursion(policy: str, local_steps: int, tmp_p
 ADAM = {"class": "torch.optim.Adam", "params": {"lr": 0.05}}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [None, ADAM], ids=["SGD", "Adam"])
 def test_mixed_state_obeys_the_layout_law(optimizer: Any) -> None:

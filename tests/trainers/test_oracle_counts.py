@@ -9,7 +9,6 @@ BALL = spec("gossipsim.optim.constraints.L2", radius=1.0)
 NODES = 3
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("optimizer", "called", "unused"),
     [

@@ -59,7 +59,7 @@ def scenes():
     ORIGIN_DEBUGGER.reset(token)
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking", "AllReduce"])
 @pytest.mark.parametrize("engine", ["loop", "stacked"])
 @pytest.mark.parametrize(("value", "kind"), [(0.0, "gradient"), (-1000.0, "loss")])
@@ -69,7 +69,6 @@ def test_origin_is_named_instead_of_a_neighbor(value, kind, engine, strategy, ca
     assert read_origin(capsys) == (BAD, 1, kind)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("uses_gloo", [False, True])
 def test_origin_does_not_depend_on_the_processes(uses_gloo, capsys, monkeypatch):
@@ -174,7 +173,7 @@ def test_minimize_advises_no_smaller_rate_for_a_nan_at_the_start():
     assert not any("smaller" in str(warning.message) for warning in caught)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["loop", "stacked"])
 def test_debugger_gets_the_model_and_the_batch_before_the_nan(engine, scenes):
     shards = make_shards(0.0)
@@ -189,7 +188,6 @@ def test_debugger_gets_the_model_and_the_batch_before_the_nan(engine, scenes):
     assert torch.autograd.grad(loss, scene.model.weight)[0].isnan().all()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["loop", "stacked", "fast", "closed"])
 def test_copies_for_the_debugger_keep_the_bits(engine, scenes, tmp_path):

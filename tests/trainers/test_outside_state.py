@@ -213,7 +213,7 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_only_what_changes_after_the_first_call_is_reported(layout, train):
     is_ready = False

@@ -40,7 +40,6 @@ def train_in_pytorch(steps, shares_body):
         yield [copy.deepcopy(model).eval() for model in models]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "processes"), [(PERSONAL, 1), (ALONE, 1), pytest.param(PERSONAL, 2, marks=pytest.mark.slow)]
@@ -69,7 +68,7 @@ def test_the_best_models_are_those_that_the_nodes_had(options, processes):
             run.model(best=is_best)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("options", "cause"), [({"personal": ["2.*"]}, "personal"), (ALONE, "never communicate")])
 def test_storing_only_the_mean_says_what_is_lost(options, cause):
     results, warned = train(3, keep_nodes=False, **options)

@@ -86,7 +86,7 @@ def reuse_memory(model, x):
     return model.kept[: len(x)].clone()
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prepare", "kept"),
     [
@@ -132,7 +132,7 @@ def build_normalized():
     return model
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "build",
     [

@@ -34,7 +34,6 @@ def normalized() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 10), nn.BatchNorm1d(10))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("disabled", ["_has_matched", "_clip_sequentially"])
 def test_dp_sgd_matches_numpy(disabled: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PrivateLoopEngine, disabled, lambda *_: [])
@@ -72,7 +71,7 @@ def test_epsilon_is_that_of_the_smallest_shard_on_any_layout() -> None:
     assert testing.resume(experiment) > 0
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("experiment", "message"),
     [

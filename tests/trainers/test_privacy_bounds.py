@@ -102,7 +102,7 @@ def observe_round(document: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> 
     return torch.stack([*sent, nodes.X]), state
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -191,7 +191,7 @@ def embedding() -> nn.Module:
     return nn.Sequential(nn.Embedding(3, 3, max_norm=100.0), nn.Flatten())
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("document", "message"),
     [
@@ -256,7 +256,6 @@ class TwoGradients:
 BUDGET = {"steps": 50, "batch_size": 2, "until": {"epsilon": 4.7}}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "steps", "gradients"),

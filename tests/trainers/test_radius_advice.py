@@ -15,7 +15,7 @@ def train(constraint, folder, steps=1, **model):
     return gs.run(document, workflow=folder, processes=1).runs[0]
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("ball", "radius"), [("L1", "auto*20"), ("L2", 0.5), ("Linf", 0.01)])
 def test_advised_radius_just_contains_the_initial_model(ball, radius, tmp_path):
     warnings = " ".join(train(spec(ball, radius=radius), tmp_path).summary["warnings"])

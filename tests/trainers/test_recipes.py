@@ -133,7 +133,6 @@ def test_nodes_and_trials_of_engines_build_one_base_model():
     assert build.call_count == 1
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("experiment", "message"),
     [

@@ -93,7 +93,6 @@ def test_grad_norm_is_measured_at_the_mean(tmp_path: Path) -> None:
     np.testing.assert_allclose(found, norms[::2], rtol=1e-12)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("local_steps", [1, 3])
 def test_record_k_is_the_state_after_k_steps(local_steps: int, tmp_path: Path) -> None:
     """Also in the middle of a round."""
@@ -134,7 +133,7 @@ def test_the_batch_loss_is_the_mean_of_the_nodes_that_had_a_batch(tmp_path: Path
     assert _only(config, tmp_path).steps[1]["batch_loss"] == pytest.approx(math.log(2), rel=1e-6)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("samples", "nodes", "batch", "epoch"), [(100, 3, 8, 5), (96, 3, 8, 4), (97, 3, 8, 5), (10, 3, 64, 1)]
 )
@@ -185,7 +184,6 @@ def test_log_sets_the_frequency_per_field(tmp_path: Path) -> None:
     assert all(r["train_loss"] == by_step[r["step"]] for r in run.steps if "train_loss" in r)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("params", "message"),
     [
@@ -219,7 +217,6 @@ def test_every_evaluation_has_cumulative_timings(tmp_path: Path) -> None:
     assert run.timing[0]["train_seconds"] == 0
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_parameters_are_stored_with_their_digest(dtype: str, tmp_path: Path) -> None:
     run = _only(_quadratic(steps=3, dtype=dtype), tmp_path)

@@ -66,7 +66,6 @@ def measure_whole_set(model: nn.Module, inputs: Tensor, targets: Tensor, name: s
     return {key: value.item() for key, value in values.items()}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "name", "is_loaded"), [(seed, *case) for seed, case in enumerate(CASES)])
 def test_records_equal_one_call_on_the_whole_set(

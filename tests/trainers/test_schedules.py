@@ -63,7 +63,7 @@ def test_scheduler_count_continues_after_resume() -> None:
     assert testing.resume(on_digits(spec(f"{__name__}.Halves"), "step", steps=6, log={"learning_rate": 1})) == 3
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "every", "trainer", "said"),
     [
@@ -87,7 +87,6 @@ def test_schedule_length_mismatch_warns(schedule: Any, every: str | None, traine
         assert re.search(rf"optimizers\[0\]\.schedule: .*{said}", str(warnings[0])), warnings
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("every", "trainer", "times"), [("step", {"epochs": 4}, 20), (None, {"epochs": 18}, 18)])
 def test_a_schedule_that_fails_before_the_end_is_refused(every: str | None, trainer: Any, times: int) -> None:
     schedule = spec(f"{TORCH}OneCycleLR", max_lr=0.1, total_steps=17, cycle_momentum=False)

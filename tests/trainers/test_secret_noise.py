@@ -35,7 +35,6 @@ def count_samples(run):
     return [record["sample_gradients"] for record in run.history]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_equal_seeds_give_other_noise_and_batches_on_every_node(processes):
@@ -55,7 +54,6 @@ def test_seeded_noise_is_the_same_on_any_layout():
     assert first.summary["params_sha256"] == second.summary["params_sha256"]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("start", [configure(faults=[{"fault": "raise", "node": 1, "step": 9}]), configure(steps=9)])
 def test_resumed_and_longer_runs_draw_a_new_secret(start):

@@ -82,7 +82,6 @@ def test_run_has_at_most_about_200_snapshots(total: int, evaluation: int | None)
         assert set(range(0, total, evaluation)) <= set(due)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("nodes", "asked", "expected"), [(1, None, []), (257, None, []), (1, 3, [0, 3, 6, 7])])
 def test_one_node_and_large_networks_have_snapshots_only_on_request(
     nodes: int, asked: int | None, expected: list[int], tmp_path: Path

@@ -155,7 +155,7 @@ def test_sparse_buffers_of_a_model_must_keep_their_values():
     assert before.list_changed() == ["0.graph"]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["replaced", "in place", "frozen"])
 def test_a_codebook_reaches_the_result_or_gets_a_warning(form, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
@@ -165,7 +165,7 @@ def test_a_codebook_reaches_the_result_or_gets_a_warning(form, tmp_path, monkeyp
     assert is_warned or torch.allclose(results.model().codebook, X.mean(0) * 7 / 8)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("updater", ["step", "callback", "submodule"])
 def test_only_a_teacher_that_the_nodes_share_and_change_gets_a_warning(updater, tmp_path, monkeypatch, capsys):
     from torchmetrics import MeanMetric

@@ -60,7 +60,6 @@ def accuracy_and_loss(model: nn.Module) -> tuple[float, float]:
     return float((output.argmax(1) == target).double().mean()), float(task.loss_fn(output, target))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("init", ["same", "independent"])
 def test_loaded_model_reproduces_the_recorded_metrics(init: str, tmp_path: Path) -> None:

@@ -36,7 +36,6 @@ def test_run_stops_only_when_all_targets_are_reached(tmp_path: Path) -> None:
     assert run(tmp_path, until={"train_loss": 1e9}).last["step"] == 0
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("until", "message"),
     [

@@ -135,7 +135,6 @@ def test_the_training_loss_is_that_of_whole_shards_and_so_is_its_gradient() -> N
     assert found.objective.train_loss(row)[0] == pytest.approx(loss, rel=1e-6)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kept", [None, 12_000])
 def test_whole_set_metrics_obey_the_layout_law(kept: int | None, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ def assert_effects(outside, expected, *, ranks=1):
         assert numbers == pytest.approx([] if way == "gzip" and ranks > 1 else expected, rel=1e-4, abs=1e-6), way
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_first_call_has_the_effects_of_a_plain_loop(kind):
     with Outside() as outside:
@@ -25,7 +25,6 @@ def test_first_call_has_the_effects_of_a_plain_loop(kind):
     assert_effects(outside, run_plain_loop(kind, 1))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_call_that_resumes_a_finished_run_has_no_effects(kind):
@@ -38,7 +37,6 @@ def test_call_that_resumes_a_finished_run_has_no_effects(kind):
     assert_effects(outside, [])
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_resumed_call_has_the_effects_of_the_remaining_steps(kind, monkeypatch):
@@ -52,7 +50,6 @@ def test_resumed_call_has_the_effects_of_the_remaining_steps(kind, monkeypatch):
     assert_effects(outside, run_plain_loop(kind, 2, first_step=3))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_two_ranks_have_the_effects_of_a_plain_loop(kind):
@@ -96,7 +93,6 @@ def test_requested_engine_calls_forward_only_for_steps_and_evaluations(engine):
     assert modes.count(False) in (2 * calls, 2 * 4)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [*KINDS, "forward"])
 def test_code_has_the_effects_of_a_plain_loop_on_a_gpu(kind, gpu):
@@ -106,7 +102,6 @@ def test_code_has_the_effects_of_a_plain_loop_on_a_gpu(kind, gpu):
     assert_effects(outside, run_plain_loop(kind, 4))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [*KINDS, "forward"])
 def test_code_has_the_effects_of_a_plain_loop_without_forks(kind, monkeypatch):

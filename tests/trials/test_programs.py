@@ -49,7 +49,6 @@ def test_loss_that_counts_its_calls_has_the_result_of_a_plain_loop():
     torch.testing.assert_close(train(loss=WarmUp()).model().weight, plain.weight)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("has_forks", [True, False])
 def test_exit_on_made_up_values_ends_nothing(has_forks, monkeypatch):
@@ -138,7 +137,7 @@ LOSSES = {
 }
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOSSES)
 def test_log_in_a_loss_changes_no_record(name):
     cls, outputs, targets, loss, options = LOSSES[name]
@@ -171,7 +170,6 @@ def regress(**options):
     return train(nn.Linear(3, 1), (X, X[:, 0]), test=(X, X[:, 0]), **options)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "loss",
     [
@@ -186,7 +184,7 @@ def test_loss_with_effects_that_broadcasts_fails(loss):
         regress(loss=with_log(loss))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "loss",
     [
@@ -233,7 +231,7 @@ def test_adversarial_step_with_effects_trains_like_a_pure_one():
     assert_equal_runs(train(training_step=logged_step), train(training_step=step))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("library", ["numpy", "torch"])
 def test_longer_run_does_not_continue_a_loss_with_its_own_generator(library):
     class Noisy:
@@ -250,7 +248,6 @@ def test_longer_run_does_not_continue_a_loss_with_its_own_generator(library):
     assert_equal_runs(longer, train(loss=Noisy(), steps=8, name="undisturbed"))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["loss", "training_step"])
 def test_tensors_of_code_with_effects_follow_it_to_the_gpu(kind, gpu):
@@ -387,7 +384,6 @@ def test_step_with_a_thread_pool_trains():
     torch.testing.assert_close(results.runs[0].parameters(), train(name="plain").runs[0].parameters())
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["file", "pipe"])
 def test_objective_with_another_program_keeps_its_result_and_rate(way):

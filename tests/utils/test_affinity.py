@@ -87,7 +87,6 @@ os.waitpid(fork(lambda: print(sorted(os.sched_getaffinity(0)), flush=True)), 0)
 """
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2])
 def test_fork_has_the_cores_of_the_job(count):

@@ -66,7 +66,6 @@ def test_all_reduce_over_gloo_is_exact_and_sends_the_minimum(monkeypatch):
     assert [results["one row per rank"][1] for results in by_rank] == pytest.approx([1.5] * RANKS, abs=1e-3)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("machines", ["two machines", "ranks by turns", "one machine"])
 def test_all_reduce_is_exact_with_shared_memory_on_each_machine(machines, tmp_path):

@@ -73,7 +73,6 @@ def test_one_failed_trial_ends_the_forks_of_a_call(forks: list[int], monkeypatch
     assert can_fork()  # the next call tries again
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{"processes": 2}, {"processes": "nodes"}, {"jobs": 2}])
 def test_macos_refuses_several_processes(options: dict, forks: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpus, "sys", SimpleNamespace(platform="darwin"))

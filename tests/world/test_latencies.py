@@ -48,7 +48,6 @@ def add_on_threads(rows, counts, **options):
     return sums, max(own.latencies for own in transports), sum(own.sent for own in transports) / rows.shape[1]
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("d", [1, 300, 50_001])
 @pytest.mark.parametrize("counts", [[1, 1], [1] * 7, [0, 1, 1, 0, 1], [0, 0, 1, 0, 0]])

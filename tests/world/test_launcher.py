@@ -92,7 +92,6 @@ def _stuck(transport: Transport) -> None:
 OTHERS = {"exchange": _meet, "are stuck": _stuck, "have finished": lambda transport: None}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("then", OTHERS)
@@ -104,7 +103,6 @@ def test_an_exception_names_the_culprit_and_the_node(then: str) -> None:
     assert "in _raise" in (failure.traceback or "")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("then", OTHERS)
@@ -114,7 +112,6 @@ def test_a_killed_rank_is_the_culprit(then: str) -> None:
     assert failure.message == "rank 1 was killed by SIGKILL before the run had finished"
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("then", OTHERS)
 @pytest.mark.parametrize("code", [0, 3])
@@ -208,7 +205,6 @@ def test_sixteen_ranks_connect_quickly(fork: Callable[..., Ranks]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.many_ranks
 @pytest.mark.parametrize("count", [132, 256])
 def test_many_ranks_connect_and_sum(fork: Callable[..., Ranks], count: int) -> None:
@@ -240,7 +236,6 @@ time.sleep(60)
 """
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="ranks follow their launcher by a Linux system call")
 @pytest.mark.usefixtures("way")

@@ -23,7 +23,6 @@ def fingerprints(config: dict[str, Any], processes: int, workflow: Path) -> list
     return [testing.fingerprint(run) for run in results.runs]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("learner", [FRANK_WOLFE, CNN])
 @pytest.mark.parametrize("part", range(3))
@@ -39,7 +38,6 @@ def test_surplus_ranks_do_not_change_results_of_any_strategy(part: int, learner:
     assert fingerprints(config, 3, tmp_path / "3") == fingerprints(config, 1, tmp_path / "1")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_run_resumes_with_surplus_ranks(nodes: int) -> None:

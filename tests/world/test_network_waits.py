@@ -94,7 +94,6 @@ def train_and_list_meetings(monkeypatch, *args, **sections):
     return spread, list(map(int, Path("meetings_0_of_2").read_text().split()))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("probability", "engines"), [(0, ["fast"]), (0.02, ["fast", "loop"])])
 def test_ranks_agree_on_augmented_batches_ahead(probability, engines, monkeypatch):
@@ -125,7 +124,7 @@ SETTINGS = {
 }
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [2, 3])
 @pytest.mark.parametrize("name", SETTINGS)
 def test_records_equal_those_of_one_process(name, processes):
@@ -134,7 +133,6 @@ def test_records_equal_those_of_one_process(name, processes):
         assert (spread.directory / file).read_text() == (alone.directory / file).read_text()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", [400, 24])
 def test_late_divergence_reports_the_same_step(steps):

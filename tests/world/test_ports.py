@@ -57,7 +57,6 @@ def _listening(processes: set[int]) -> list[str]:
     return [line.split()[4].rpartition(":")[0] for line in own]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("transport", [None, "gloo"])
 def test_no_port_beyond_loopback(tmp_path: Path, transport: str | None) -> None:

@@ -9,7 +9,7 @@ import pytest
 from gossipsim.world.launcher import Ranks, wait_for_ranks
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="needs /proc")
 @pytest.mark.parametrize("temporary", [False, True])
 def test_ranks_have_their_own_read_offsets(tmp_path, temporary):

@@ -26,7 +26,7 @@ def without_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("multiprocessing.forkserver._forkserver._forkserver_pid", None)
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_loader_workers_survive_signals_to_their_group_but_not_terminate(method: str) -> None:
     def check() -> None:
@@ -48,7 +48,6 @@ def test_loader_workers_survive_signals_to_their_group_but_not_terminate(method:
     warm.elsewhere(check, 120)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", pytest.param("forkserver", marks=pytest.mark.slow)])
 def test_loader_workers_survive_signals_without_an_inherited_mask(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,7 +90,6 @@ def test_loader_worker_ends_with_its_parent_but_other_processes_keep_their_signa
         time.sleep(0.01)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("number", STOP_SIGNALS)
 def test_repeated_signal_is_one_request_and_ends_the_program_afterwards(number: int) -> None:
     def check() -> None:

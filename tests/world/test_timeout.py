@@ -50,7 +50,6 @@ def test_only_work_raises_the_counter_and_only_its_growth_ends_a_stall(monkeypat
     watched.close()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("works", [True, False])
@@ -206,7 +205,6 @@ def test_silent_rank_is_named_once_and_prints_its_stack_at_the_limit(on_gpu, mon
     assert "in wait_for_lines" in stack
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 def test_job_continues_after_the_warning(monkeypatch, capfd):

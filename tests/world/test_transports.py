@@ -48,14 +48,12 @@ def _everyone_to_everyone(transport: Transport) -> bool:
     return right
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 def test_all_types_and_sizes_arrive() -> None:
     assert on_ranks(3, _everyone_to_everyone) == [True] * 3
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 def test_exchanges_can_be_begun_before_the_first_is_waited_for() -> None:
@@ -186,7 +184,6 @@ def test_wrong_size_and_too_many_messages_are_detected() -> None:
     memory.close()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 def test_a_stopped_rank_is_named_by_those_who_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -211,7 +208,6 @@ def test_a_stopped_rank_is_named_by_those_who_wait_for_it(monkeypatch: pytest.Mo
     assert "rank 1 is gone or stuck" in ranks.failure.message
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("where", NAMES)
 def test_ranks_of_a_machine_share_memory_and_machines_use_gloo(where: str, tmp_path: Path) -> None:

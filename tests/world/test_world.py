@@ -49,7 +49,7 @@ def test_blocks_are_contiguous_even_and_complete(items: int, size: int) -> None:
     assert max(lengths) - min(lengths) <= 1
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("processes", PROCESSES)
 def test_a_sum_runs_in_node_order_wherever_the_nodes_live(processes: int) -> None:
@@ -66,7 +66,7 @@ def test_a_sum_runs_in_node_order_wherever_the_nodes_live(processes: int) -> Non
     assert on_ranks(processes, work) == [[_digest(expected), _digest(expected / NODES)]] * processes
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("processes", PROCESSES)
 def test_collectives_move_records_rows_and_text(processes: int) -> None:
@@ -101,7 +101,6 @@ def test_scatter_and_gather_are_inverse() -> None:
     assert on_ranks(2, work) == [[True, _digest(X)], [True, None]]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("processes", [2, 3, 8])
@@ -128,7 +127,6 @@ def test_exchange_returns_the_requested_rows(processes: int) -> None:
     assert all(exchanged == 0 for _, exchanged in found[hosting:])
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("graph", [ring(6), star(6), exponential(6)], ids=["ring", "star", "exponential"])
 def test_with_one_process_per_node_the_counted_bytes_are_the_real_ones(graph: Any) -> None:

@@ -65,7 +65,6 @@ def test_a_model_can_write_to_its_batch(batch_size):
     assert_equal_steps(model=lambda: nn.Sequential(Apply(lambda x: x.mul_(2)), mlp()), batch_size=batch_size)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("model", [CNN, partial(ResNet20, width=2), partial(ResNet20, width=2, groups=None)])
 def test_stacked_convolutional_networks_equal_the_loop(model):
     assert_equal_steps(model=partial(model, IMAGE, 3), shape=IMAGE)

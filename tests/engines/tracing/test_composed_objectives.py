@@ -128,7 +128,7 @@ def compose(seed):
     return partial(evaluate, stages)
 
 
-@pytest.mark.sampled(4, slow=11)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4 * len(TRICKS)))
 def test_the_default_engine_equals_the_loop(seed):
     options = {"data": list(zip(FEATURES, GROUPS, strict=True)), "lr": 0.1, "steps": 6, "eval_every": 6}
@@ -140,7 +140,7 @@ def test_the_default_engine_equals_the_loop(seed):
     assert default.last["train_loss"] == pytest.approx(loop.last["train_loss"], rel=1e-9)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("index", range(len(PLAIN)))
 def test_the_comparison_accepts_plain_functions(index):
     function = partial(evaluate, [PLAIN[index]])

@@ -69,7 +69,7 @@ def assert_equal_runs(run, loop):
     torch.testing.assert_close(run.model(node=1).state_dict(), loop.model(node=1).state_dict(), rtol=0, atol=0)
 
 
-@pytest.mark.sampled(2, slow=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NETWORKS)
 def test_a_traced_model_has_the_bits_of_the_loop(name, replays):
     run = train(NETWORKS[name])
@@ -90,7 +90,7 @@ SETTINGS = {
 }
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SETTINGS)
 def test_other_settings_have_the_bits_of_the_loop(name, replays):
     network = NETWORKS["batch norm and dropout"]
@@ -176,7 +176,7 @@ UNTRACEABLE = {
 }
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", UNTRACEABLE)
 def test_a_model_that_a_trace_cannot_repeat_keeps_the_loop(reason, replays):
     run = train(UNTRACEABLE[reason])
@@ -241,7 +241,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.sampled(1, slow=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_run_continues_in_the_loop_after_a_change(name, replays, monkeypatch):
     def train_with_change(**options):
@@ -288,7 +288,7 @@ HOLDERS = {
 }
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HOLDERS)
 def test_a_loss_sees_a_change_in_any_kind_of_container(name, replays):
     def train_with_change(**options):
@@ -309,7 +309,7 @@ def scale_loss(output, target, *, factor=1.0):
     return factor * functional.cross_entropy(output, target)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("holder", ["keywords", "__kwdefaults__"])
 def test_a_loss_sees_a_changed_keyword_argument(holder, replays, monkeypatch):
     def train_with_change(**options):
@@ -338,7 +338,7 @@ def set_computed_name():
     return lambda: getattr(cls, name), lambda: setattr(cls, name, 2.0)
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [4, 2])
 @pytest.mark.parametrize("prepare", [set_new_class_attribute, set_learning_rate, set_computed_name])
 def test_a_loss_sees_a_change_that_its_text_does_not_show(prepare, nodes, replays):
@@ -434,7 +434,7 @@ class KeyForName(AnyName):
         return object.__getattribute__(self, "entries")[name]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", [AnyName, KeyForName])
 def test_a_loss_may_read_an_object_that_answers_any_name(cls, replays):
     settings = cls()
@@ -465,7 +465,7 @@ def test_the_number_of_traces_is_bounded(replays, monkeypatch):
     assert_equal_runs(run, train(NETWORKS["cat"], engine="loop", **SETTINGS["short last batch"]))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cat", "own loss", "class weights"])
 def test_traced_ghost_clipping_has_the_bits_of_the_plain_one(name, replays):
     options = {"privacy": {"noise_multiplier": 0.5, "max_grad_norm": 0.3, "seeded": True}}

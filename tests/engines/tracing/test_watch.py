@@ -52,7 +52,7 @@ def descend(weights):
     return x
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "stop"), [(1, 1000), (2, 3), (2, 1000), (1000, 1000)])
 def test_a_change_in_the_first_rounds_gives_the_plain_result(first, stop):
     (run,) = minimize(Reweight(first, stop)).runs
@@ -61,7 +61,7 @@ def test_a_change_in_the_first_rounds_gives_the_plain_result(first, stop):
     np.testing.assert_allclose(run.parameters()[0], descend(weights), rtol=1e-12)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "stop", "last_record"), [(5, 1000, 4), (11, 12, 8), (9, 1000, 8)])
 def test_a_later_change_fails_the_run_before_it_is_recorded(first, stop, last_record):
     with pytest.warns(UserWarning, match="1 of 1 runs failed"):
@@ -100,7 +100,6 @@ def make_keyword_setting():
     return read, lambda: read.keywords.update(weight=2.0)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("make_setting", [make_module_setting, make_keyword_setting])
 def test_a_late_change_that_the_code_shows_gives_the_plain_result(make_setting):
     read, change = make_setting()

@@ -43,7 +43,6 @@ def count_steps(document):
     return probe(plan(document).runs[0])[0].trainer.steps
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("trainer", "steps"),
     [
@@ -95,7 +94,7 @@ def detail(request, monkeypatch):
     return request.param
 
 
-@pytest.mark.sampled(1, slow=9)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", subjects.STRATEGIES | subjects.OWN_STEPS)
 def test_rehearsal_has_the_costs_of_training(strategy, detail):
     document = classify(strategy)
@@ -104,7 +103,7 @@ def test_rehearsal_has_the_costs_of_training(strategy, detail):
     check_against_training(document)
 
 
-@pytest.mark.sampled(1, slow=13)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", subjects.STRATEGIES | subjects.OWN_STEPS)
 def test_seed_does_not_get_the_costs_of_another(strategy):
     document = classify(strategy) | {"seeds": [0, 1]}
@@ -122,7 +121,6 @@ def normalized_network():
     return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.BatchNorm1d(64), torch.nn.Linear(64, 10))
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", ["churn", "compression", "personal", "local epochs"])
 def test_rehearsal_has_the_settings_of_the_run(setting, detail):
@@ -145,7 +143,6 @@ def test_rehearsal_counts_the_state_and_the_closures_of_optimizers():
     check_against_training(subjects.experiment("STORM", nodes=2, engine="loop"))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "name"),
@@ -169,7 +166,6 @@ def test_seeds_have_their_own_steps_with_the_bits_of_these_and_form_one_curve():
     assert with_steps.summary["params_sha256"] == second.summary["params_sha256"]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("links", "rehearsed"), [(EVEN, [0]), (JITTER, [0, 1])])
 def test_candidates_share_a_rehearsal_and_so_do_seeds_without_draws(links, rehearsed, monkeypatch):
     seeds = []
@@ -188,7 +184,6 @@ def test_candidates_share_a_rehearsal_and_so_do_seeds_without_draws(links, rehea
 SECOND = {"budget": {"sim_time": 1}}
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("document", "message"),
     [
@@ -246,7 +241,7 @@ class CountsRounds(gs.strategies.CHOCO):
         self.rounds = mix.round + 1
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 def test_subclass_of_choco_gets_its_steps_in_float32(detail):
     trainer = {"dtype": "float32", "budget": {"bytes_sent": 2 * ROUND_BYTES}}
     strategy = spec(f"{__name__}.CountsRounds", compressor=spec("gossipsim.compression.Identity"))
@@ -281,7 +276,6 @@ def test_own_attributes_of_a_trainer_are_no_budget():
     assert count_steps(small({}) | {"trainer": spec(f"{__name__}.Thrifty", steps=7)}) == 7
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("strategy", "steps", "message"),
     [

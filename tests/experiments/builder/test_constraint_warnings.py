@@ -36,7 +36,7 @@ def run(tmp_path):
     return lambda document: gs.run(document, workflow=tmp_path, new=True).runs[0]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in STRATEGIES if name != "OPAPC"])
 def test_strategy_keeps_nodes_feasible_or_warns(name):
     topology = "gossipsim.network.star" if name in TREES else "gossipsim.network.ring"
@@ -50,7 +50,6 @@ def test_strategy_keeps_nodes_feasible_or_warns(name):
             testing.feasibility(document)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "document",
@@ -71,7 +70,7 @@ def test_worst_node_shows_infeasibility(document, run):
         testing.feasibility(document)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["EXTRA", "exact diffusion", "D2", "RelaySGD", "GT-atc", "AllReduce"])
 def test_exact_method_solves_the_constrained_problem_or_warns(name):
     topology = "gossipsim.network.star" if name in TREES else "gossipsim.network.ring"
@@ -81,7 +80,6 @@ def test_exact_method_solves_the_constrained_problem_or_warns(name):
     assert bool(list_warnings(document, "stalls at a wrong point")) == (distance > 1e-4), distance
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"variant": "pairwise"}, {"variant": "away"}, {"lazy": True}])
 def test_active_sets_work_only_with_all_reduce(options):
@@ -131,7 +129,6 @@ def test_own_optimizer_is_measured_on_the_set_of_the_task(run):
         assert own.last[metric] == pytest.approx(built_in.last[metric], abs=1e-12)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["loop", "stacked", "closed"])
 def test_samples_and_projections_are_counted_by_every_engine(engine, run):

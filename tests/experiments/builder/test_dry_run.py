@@ -46,7 +46,6 @@ def test_run_mixes_the_optimizer_state(read_witness):
     assert [exchanges for *_, exchanges in read_witness()] == [0, 2]
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "start", [lambda run: measure_run(run, 0.001), lambda run: list(gs.testing.states(Parts(run), 2))]
 )

@@ -63,7 +63,7 @@ if hasattr(torch.optim, "Muon"):
     CASES["torch"] = OF_TORCH, "Muon multiplies in bfloat16"
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("settings", "start"), CASES.values(), ids=CASES)
 def test_only_emulated_products_warn(settings, start, monkeypatch):
     (message,) = list_warnings(monkeypatch, ["bfloat16", "float16"], **settings)
@@ -71,7 +71,6 @@ def test_only_emulated_products_warn(settings, start, monkeypatch):
     assert list_warnings(monkeypatch, [], **settings) == []
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -85,7 +84,7 @@ def test_float32_does_not_warn(settings, monkeypatch):
     assert list_warnings(monkeypatch, ["bfloat16", "float16"], **settings) == []
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32"])
 def test_first_step_of_an_own_optimizer_shows_its_type(dtype, monkeypatch, tmp_path, recwarn):
     monkeypatch.chdir(tmp_path)

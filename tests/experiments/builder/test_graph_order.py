@@ -29,7 +29,7 @@ def schedule(labels):
     return gs.network.Schedule(lambda round_: nx.path_graph(labels))
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "topology", "order"),
     [
@@ -68,7 +68,7 @@ def test_named_clients_need_their_names_in_the_graph(build):
         gs.train(torch.nn.Linear(2, 1), CITIES, topology=build(["Berne", "Oslo", "Roma"]), steps=1)
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "topology",
     [
@@ -89,7 +89,7 @@ def distance(x, center=1.0):
     return ((x - center) ** 2).sum()
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("functions", "options", "is_warned"),
     [

@@ -29,7 +29,6 @@ def counted_mlp():
     return mlp()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["auto", "loop"])
 def test_model_function_is_called_twice_per_seed(tmp_path, monkeypatch, engine):
@@ -153,7 +152,6 @@ def aliased_buffer():
     return model
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "function",
     [

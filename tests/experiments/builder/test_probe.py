@@ -146,7 +146,6 @@ def _check_seeds(document, seeds):
         return {f"error: {issue.message}" for issue in error.issues}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "changes"),

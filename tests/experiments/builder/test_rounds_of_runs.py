@@ -61,7 +61,6 @@ def _planned(config: dict[str, Any]) -> Any:
     return estimator.cost(*probe(run), processes=1)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "rounds"),

@@ -150,14 +150,13 @@ def list_errors(*settings, strategy="gossipsim.strategies.LocalThenGossip"):
     return list({str(run.origins.locate(issue)) for issue in issues})
 
 
-@pytest.mark.sampled(0, slow=8)
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", NAMES, ids=NAMES.get)
 def test_setting_alone_is_accepted(setting):
     assert list_errors(setting) == []
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("row", CONFLICTS, ids=lambda row: f"{NAMES[row.setting]}, {NAMES[row.cause]}")
 def test_conflict_is_refused_at_its_setting(row):
     (error,) = list_errors(row.setting, row.cause)
@@ -166,7 +165,7 @@ def test_conflict_is_refused_at_its_setting(row):
     assert message == row.message
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("row", REQUIREMENTS, ids=lambda row: NAMES[row.setting])
 def test_unsupported_setting_is_refused(row):
     strategy = UNSUPPORTING[NAMES[row.setting]]

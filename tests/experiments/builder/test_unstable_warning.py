@@ -25,7 +25,7 @@ def _run(folder: Path, topology: str, weights: str, strategy: str = "D2", sgd: d
     return run
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "weights", "strategy", "stable"),
     [
@@ -49,7 +49,6 @@ def test_unstable_weights_warning_matches_the_outcome(
         assert run.last["consensus"] > 1e6
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("lr", "momentum", "strategy", "warned"),

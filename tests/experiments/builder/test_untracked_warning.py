@@ -51,7 +51,6 @@ def test_one_node_gets_no_tracking_warning(tmp_path: Path) -> None:
     assert not _warned(config, tmp_path)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("centers", "expected"), [([0.0, 0.0, 3.0], True), ([1.0, 1.0, 1.0], False)])
 def test_tracking_warning_follows_the_shards_of_the_task(centers: list[float], expected: bool, tmp_path: Path) -> None:
     config = experiment(FRANK_WOLFE, nodes=3, steps=2)

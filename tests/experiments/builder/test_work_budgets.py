@@ -48,7 +48,7 @@ def train(**changes):
     return gs.train(**{name: value for name, value in (options | changes).items() if value is not ...})
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "counter"), list(list_cases()))
 def test_a_run_ends_with_the_last_round_that_fits(name, counter):
     (run,) = train(budget={counter: LIMITS[counter]}, **CASES[name]).runs

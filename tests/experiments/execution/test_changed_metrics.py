@@ -33,7 +33,7 @@ def train_fresh(place, document):
     return gs.load("fresh").runs[0]
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "message"),
     [
@@ -55,7 +55,7 @@ def test_longer_run_has_the_records_of_a_fresh_one(place, before, after, message
     assert longer.history == train_fresh(place, build_experiment(12) | after).history
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(TOP_5, TOP_1), ({}, TOP_1), (TOP_1, {})])
 def test_resume_with_other_metrics_leaves_their_costs_unknown(place, before, after):
     with interrupt_training():

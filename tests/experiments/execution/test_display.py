@@ -346,7 +346,6 @@ def test_table_of_one_cell_has_only_metrics(tmp_path: Path) -> None:
     assert row.count("±") == 4
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("width", [70, 80, 100])
 def test_table_drops_metrics_instead_of_wrapping(width: int, tmp_path: Path) -> None:
     lines = table_lines(tmp_path, width, models=("M",), optimizers=("SGD",))
@@ -393,7 +392,6 @@ def test_candidates_do_not_show_their_test_metrics(stage: Any, shown: str) -> No
     assert re.findall(r"\w+_accuracy \S+", file.getvalue()) == [shown]
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("stage", "selection", "shown"),
     [

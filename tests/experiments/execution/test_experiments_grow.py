@@ -96,7 +96,6 @@ TWO = (
 ADAM = {"class": "torch.optim.Adam", "name": "mine"}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("part", "first", "second"),
@@ -157,7 +156,6 @@ def test_a_whole_optimizer_that_is_swept_has_its_label_in_every_table(place: Wor
             assert {row["optimizer"] for row in table} == {"mine", "mine #2"}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("short", "long", "changes"),
@@ -234,7 +232,6 @@ def test_longer_run_reports_why_it_restarts(
     assert files().items() >= before.items()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("part", ["optimizer", "topology", "merge"])
 def test_longer_run_with_length_dependent_parts_matches_a_fresh_one(part: str, place: Workplace) -> None:
@@ -268,7 +265,6 @@ class Secretive(LocalThenGossip):
     assert "the shorter runs have no checkpoint" in outcome.out
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [(), SAME_EXPERIMENT])
 def test_changes_outside_the_key_rerun_nothing(options: Sequence[Any], place: Workplace) -> None:

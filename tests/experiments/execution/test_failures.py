@@ -49,7 +49,6 @@ def check(place: Workplace, content: Config, processes: int, kind: str, message:
     return error
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("processes", "node", "rank"), [(1, None, 0), (2, None, 1), (4, 3, 3)])
 def test_strategy_error_fails_the_run(processes: int, node: int | None, rank: int, place: Workplace) -> None:
@@ -67,7 +66,6 @@ def test_strategy_error_fails_the_run(processes: int, node: int | None, rank: in
     assert f"failed at {place_name}: RuntimeError: strategy gave up" in outcome.out
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 4])
 def test_optimizer_error_names_its_node(processes: int, place: Workplace) -> None:
@@ -77,7 +75,6 @@ def test_optimizer_error_names_its_node(processes: int, place: Workplace) -> Non
     assert (error["node"], error["rank"]) == (3, processes - 1)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 4])
 def test_model_error_names_its_node(processes: int, place: Workplace) -> None:
@@ -87,7 +84,7 @@ def test_model_error_names_its_node(processes: int, place: Workplace) -> None:
     assert (error["node"], error["rank"]) == (3, processes - 1)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "processes", "message"),
     [
@@ -170,7 +167,6 @@ def test_report_on_a_full_disk_leaves_the_experiment_unfinished(
     assert [path.read_bytes() for path in place.folder.rglob("timing.jsonl")] == timings
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("processes", [1, 4])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.slow

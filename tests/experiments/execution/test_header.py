@@ -12,7 +12,6 @@ from tests.helpers import config
 LOCAL = {"class": "LocalThenGossip", "params": {"local_steps": 2}}
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("settings", "ranks", "line"),
     [

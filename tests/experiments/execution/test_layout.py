@@ -25,7 +25,7 @@ def choose(content: Any, processes: str | None = None, jobs: str | None = None) 
     return layout.choose_layout(plan(content).runs, Options(content, **parse_layout(processes, jobs)))
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sections", "jobs", "text"),
     [
@@ -51,7 +51,7 @@ def test_single_run_and_flags_keep_their_ranks(monkeypatch: pytest.MonkeyPatch) 
     assert choose(many, jobs="auto") == ("auto", None, None)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seeds", "flags", "jobs"), [(9, {}, 2), (1, {}, 1), (9, {"jobs": "1"}, 1), (9, {"jobs": "auto"}, "auto")]
 )

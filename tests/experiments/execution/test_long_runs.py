@@ -104,7 +104,6 @@ def refuse_fork(*_):
     raise BlockingIOError("Resource temporarily unavailable")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("patch", "expected"),
@@ -154,7 +153,6 @@ def test_a_run_starts_in_a_fork_if_training_would_prevent_forks(parts, monkeypat
     assert parts == [1, 2]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",

@@ -63,7 +63,6 @@ def test_only_a_long_sweep_of_the_main_thread_without_a_debugger_is_parallel(mon
     assert not parallel_calls.may_use_all_cores(long)
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "runs_here"),

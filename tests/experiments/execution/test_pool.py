@@ -74,7 +74,6 @@ def test_pool_runs_two_jobs_with_one_rank_each(place: Workplace, forked: list[Ra
     assert not left_behind(place)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["raise", "kill"])
 def test_failure_replaces_one_group(how: str, place: Workplace, forked: list[Ranks]) -> None:
@@ -86,7 +85,6 @@ def test_failure_replaces_one_group(how: str, place: Workplace, forked: list[Ran
     assert not left_behind(place)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_ctrl_c_between_runs_keeps_finished_runs(

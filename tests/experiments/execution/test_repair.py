@@ -87,7 +87,7 @@ TARGET = {"targets": {"train_loss": 1e3}}
 METRIC = {"metrics": {"nonzeros": "min"}}
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "warning"),
     [
@@ -145,7 +145,6 @@ def is_excused(column, value, expected, output, *, was_finished):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("seed", range(12))
 def test_changed_sweep_has_the_table_of_an_empty_folder(train, place, seed):
     rng = random.Random(seed)
@@ -188,7 +187,6 @@ def test_changed_sweep_has_the_table_of_an_empty_folder(train, place, seed):
                 assert is_excused(column, row.get(column), value, output, was_finished=run.key in finished)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", [[], ["--new"]])
 def test_repetition_and_new_train_again_even_if_resumed(train, arguments):

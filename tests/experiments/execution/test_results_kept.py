@@ -65,7 +65,7 @@ def remove(path: Path) -> str:
 ASIDE = "its files move to set_aside"
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("harm", [truncate, flip, remove])
 @pytest.mark.parametrize("name", ["history.jsonl", "steps.jsonl", "parameters.npz", "summary.json", "timing.jsonl"])
 def test_changed_result_is_named_and_run_again(harm: Callable[[Path], str], name: str, place: Workplace) -> None:
@@ -97,7 +97,6 @@ def test_changed_result_is_named_and_run_again(harm: Callable[[Path], str], name
         gossipsim.load("wf")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["history.jsonl", "run.json", MANIFEST, "summary.json"])
 def test_report_warns_about_unreadable_results(name: str, place: Workplace) -> None:
@@ -154,7 +153,6 @@ def dying(name: str, when: int) -> Callable[[], None]:
     return before
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["replace", "fsync"])
 def test_results_survive_a_kill_between_any_two_writes(name: str, place: Workplace) -> None:
@@ -233,7 +231,6 @@ def test_a_run_whose_launcher_was_killed_is_interrupted(place: Workplace) -> Non
     assert place.call("watch", "wf").code == 0
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("relative", [True, False])
 def test_input_files_enter_the_run_key(relative: bool, place: Workplace) -> None:

@@ -103,7 +103,6 @@ def finish(processes: int, expected: dict[str, bytes]) -> None:
     assert len(list(Path("wf").iterdir())) == 1
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [(1, 2, 1), (2, 1, 4)])
 def test_run_resumes_after_repeated_kills(
@@ -140,7 +139,7 @@ def killing(name: str, when: int, ending: str) -> Callable[[], None]:
     return before
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize(
     ("name", "ending"), [("fsync", ".pt"), ("replace", ".pt"), ("fsync", ".json"), ("replace", ".json"), ("unlink", "")]
@@ -155,7 +154,6 @@ def test_run_resumes_after_a_kill_during_checkpointing(
     finish(3 - processes, expected)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("damage", ["newest", "all", "records"])
 def test_damaged_checkpoint_is_reported_and_skipped(
@@ -217,7 +215,7 @@ def test_how_often_a_run_is_saved_does_not_change_its_key(place: Workplace) -> N
 class TestStopping:
     """Ctrl-C once saves and stops; twice, or where no round ends, it just stops."""
 
-    @pytest.mark.sampled(0, slow=1)
+    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("number", "processes"), [(signal.SIGINT, 1), (signal.SIGTERM, 1), (signal.SIGINT, 4), (signal.SIGTERM, 2)]
     )
@@ -234,7 +232,6 @@ class TestStopping:
         assert 0 < saved_step() < STEPS
         finish(3, expected)
 
-    @pytest.mark.sampled(0, slow=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("processes", [1, 2])
     def test_second_signal_stops_at_once(self, processes: int, place: Workplace, monkeypatch) -> None:
@@ -249,7 +246,6 @@ class TestStopping:
         assert process.exitcode == 130
         assert statuses() == ["interrupted"]
 
-    @pytest.mark.sampled(0, slow=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("processes", [1, 2])
     def test_endless_round_stops_after_timeout(

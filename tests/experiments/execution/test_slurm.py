@@ -119,7 +119,6 @@ def test_slurm_rejection_is_reported(slurm: Workplace) -> None:
     assert line.startswith("Slurm rejected the jobs: Invalid partition name specified; check --partition, ")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGUSR2, 7), (signal.SIGTERM, 1)], ids=["time", "cancelled"])
 def test_job_saves_its_runs_before_it_ends(number: signal.Signals, code: int, slurm: Workplace) -> None:

@@ -21,7 +21,6 @@ def list_runs(directory: str) -> list[tuple[float, int]]:
     return [(run.spec["optimizer"]["params"]["lr"], run.seed) for run in gossipsim.load(directory).runs]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["jobs", "torchrun", "slurm"])
 def test_launchers_give_the_same_study(launcher: str, place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -52,7 +52,7 @@ def test_progress_lines_are_aligned_and_have_one_form(interrupted):
     assert len({line.index("test accuracy") for line in lines}) == 1
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [72, 250])
 def test_footnote_names_only_the_columns_that_fit(interrupted, width):
     console = Console(file=io.StringIO(), width=width)

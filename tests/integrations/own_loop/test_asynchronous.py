@@ -116,7 +116,7 @@ def _run_schedule(rank, seed):
     return max(errors), (rows - 1.5).abs().max().item()
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("first_seed", range(0, 200, 10))
 def test_schedules_of_delays_and_joins_preserve_the_sum(first_seed: int) -> None:
     def script(rank):
@@ -209,7 +209,7 @@ def test_bytes_sent_are_those_that_the_kernel_counts() -> None:
     assert 1 <= sum(written) / reported[0] < 1.02  # headers
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy", STRATEGIES[::-1], ids=["semi", "diging", "tracking", "dpsgd", "local steps", "default"]
 )
@@ -328,7 +328,6 @@ except gs.world.PeerLost as error:
 """
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("signal_number", "steps"),
@@ -353,7 +352,6 @@ def test_dead_rank_raises_peer_lost_on_all_others(signal_number: int, steps: int
     assert [ranks[rank].returncode for rank in (0, 1, 3)] == [0, 0, 0]
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [

@@ -47,7 +47,6 @@ def test_default_is_the_mean_of_parameters_and_buffers():
         np.testing.assert_allclose(models, [own.mean(0)] * 3, atol=1e-6)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "FedAvg"])
 def test_weights_that_only_some_ranks_have_loaded_stay(strategy):
     def script(rank):
@@ -67,7 +66,6 @@ def test_weights_that_only_some_ranks_have_loaded_stay(strategy):
     np.testing.assert_array_equal(of_all[0, 1], of_all[1, 1])
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     "arguments", [{"strategy": "LocalOnly"}, {"personal": ["3.*"]}, {"max_age": 2}, {"trace": "trace"}]
 )

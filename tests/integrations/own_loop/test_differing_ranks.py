@@ -226,7 +226,6 @@ def train_until_error(name, failing_step=None, state=None):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", ["LocalThenGossip", "LocalAndGossip", "GT-atc", "GT-diging", "DiLoCo", "AllReduce"])
 def test_state_after_an_exception_resumes_exactly(name):
     def script(_):
@@ -246,7 +245,6 @@ class InterruptedSGD(torch.optim.SGD):
         super().step()
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("interrupts", [1, 2])
 def test_first_interrupt_waits_for_the_step_and_a_second_keeps_the_weights(interrupts):
     data = list(batches(0, 4))

@@ -43,7 +43,6 @@ class AppState:
         self.gossip.load_state_dict(state["gossip"])
 
 
-@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("saved_steps", [0, 3, 5])
 def test_distributed_checkpoint_restores_the_momenta(saved_steps, tmp_path):
     whole, optimizer, gossip = wrap(mlp())
@@ -56,7 +55,6 @@ def test_distributed_checkpoint_restores_the_momenta(saved_steps, tmp_path):
     assert flatten(resumed) == flatten(whole)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("optimizer_class", [torch.optim.SGD, torch.optim.AdamW])
 def test_step_that_initializes_an_optimizer_is_not_a_step_of_the_strategy(optimizer_class):
     plain = mlp()
@@ -79,7 +77,6 @@ def test_first_step_of_a_warmup_is_a_step_of_the_strategy():
     assert gossip.step == 1
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("damage", "missing"),
     [
@@ -107,7 +104,6 @@ def test_model_that_is_loaded_after_the_state_gets_a_warning():
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("strategy", [gs.strategies.DiLoCo(3), gs.strategies.GradientTracking()], ids=["diloco", "gt"])
 def test_recipe_of_pytorch_resumes_two_nodes_of_two_sharded_ranks(strategy, tmp_path):
     def script(rank):

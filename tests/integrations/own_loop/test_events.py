@@ -156,7 +156,6 @@ class Script:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("seeds", [range(first, first + 5) for first in range(0, 200, 5)], ids=str)
 def test_events_at_random_places_equal_a_plain_loop(seeds):
     def script(_):

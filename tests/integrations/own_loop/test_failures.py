@@ -242,7 +242,7 @@ def test_unsuitable_strategy_refuses(name: str) -> None:
         Node(0, STRATEGIES[name])
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SURVIVORS)
 def test_strategy_survives_a_kill(job: Job, name: str) -> None:
     """The optimum moves by 1.4, and is far from 0, so a state that starts again from 0 would show as a jump."""
@@ -268,7 +268,7 @@ def test_strategy_survives_a_kill(job: Job, name: str) -> None:
         assert outputs[0]["x"] == outputs[1]["x"] == outputs[2]["x"]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "place", "count"),
     [(STOP, "step", 1), (KILL, "mean", 1), (STOP, "mean", 3), (KILL, "end", 3), (KILL, "close", 1), (STOP, "close", 2)],
@@ -300,7 +300,6 @@ def test_survivors_finish_after_a_failure_anywhere(job: Job, number: int, place:
         np.testing.assert_allclose(output["x"], optimum, atol=1e-4)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("number", "place"), [(KILL, "connect_gloo"), (STOP, "GroupTransport")])
 def test_second_failure_during_a_regroup(job: Job, number: int, place: str) -> None:
@@ -358,7 +357,6 @@ def _train_until_rank_returns(job: Job, node: Node) -> dict[str, Any]:
     return node.finish()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "is_noticed"), [("environment", True), ("separate store", False), ("init_process_group", True)]
@@ -410,7 +408,6 @@ def test_joiner_has_exactly_a_neighbors_row_while_the_others_wait(job: Job) -> N
     assert rows[2] != rows[0]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["frozen", "hung"])
 def test_rank_that_wakes_up_joins_again(job: Job, fault: str) -> None:
@@ -431,7 +428,7 @@ def test_rank_that_wakes_up_joins_again(job: Job, fault: str) -> None:
     assert "rank 2 has joined" in outputs[0]["warnings"]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3])
 def test_second_job_on_the_port_is_refused_and_leaves_the_first_alone(job: Job, size: int) -> None:
     def script(rank):
@@ -519,7 +516,7 @@ def test_file_store_and_a_restart_after_the_end(job: Job) -> None:
     assert "the other ranks have finished" in job.finish(2, code=1)[0]["error"]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [KILL, STOP], ids=["kill", "stop"])
 @pytest.mark.parametrize("next_failure", [None, "later", "at once"])
 def test_training_continues_without_the_store_until_a_rank_fails(job: Job, number: int, next_failure: Any) -> None:

@@ -75,7 +75,7 @@ def train_with_accumulation(name: str, state: Any = None) -> tuple[list[Any], li
     return states, nn.utils.parameters_to_vector(model.parameters()).tolist()
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in STRATEGIES if name not in ("GT-SARAH", "FedBuff")])
 def test_record_lasts_until_the_last_step_and_later_steps_do_not_change_it(name: str) -> None:
     states, expected = train_with_accumulation(name)

@@ -71,7 +71,6 @@ def compare_continuations(strategy, personal, folder, rank):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("strategy", "personal"),
     [(ExactDiffusion, None), (D2, "0.bias"), (EXTRA, None), (TwoSteps, "0.bias"), (PaperForm, None), (NIDS, None)],

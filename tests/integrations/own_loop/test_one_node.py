@@ -21,7 +21,7 @@ def _wrap(**arguments):
     return model, optimizer, gs.Decentralized(model, optimizer, **arguments)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [gs.strategies.LocalThenGossip(), gs.strategies.DPSGD()], ids=["descend", "apply"])
 @pytest.mark.parametrize("loop", LOOPS)
 def test_loop_equals_plain_pytorch(loop, strategy) -> None:
@@ -50,7 +50,7 @@ def test_nothing_is_written_and_close_restores_the_objects(tmp_path, monkeypatch
         pass
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("saved_after", range(8))
 def test_state_resumes_at_any_point(saved_after: int) -> None:
     """With two batches per step, half of the states are saved while a gradient accumulates."""
@@ -153,7 +153,6 @@ def test_second_gradient_needs_a_closure() -> None:
         optimizer.step(closure)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -224,7 +223,6 @@ def test_state_of_other_settings_is_refused() -> None:
         _wrap()[2].load_state_dict(state)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("call", ["mean_model", "join", "wants_gradient", "load_state_dict", "close"])
 def test_calls_within_inference_mode_leave_plain_training(call: str) -> None:
     def train(*, is_wrapped):

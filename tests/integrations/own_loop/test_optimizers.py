@@ -39,7 +39,6 @@ def build_schedulers(optimizers):
     return [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8) for optimizer in optimizers]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("scales", [False, True])
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "DPSGD"])
 def test_list_of_optimizers_equals_plain_pytorch(strategy, scales):
@@ -132,7 +131,6 @@ def test_optimizer_that_calls_the_wrapped_one_is_no_bypass():
     assert gossip.step == 6
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_direction_of_the_strategy_survives_the_optimizer_without_a_buffer(nesterov, monkeypatch):
     monkeypatch.setattr("gossipsim.integrations.own_loop.engine.MAX_BUFFER_BYTES", 0)

@@ -110,7 +110,6 @@ def test_overflow_and_short_loader_only_miss_their_own_steps() -> None:
     assert (steps, sent) == ((6,) * 3, (6 * 4 * 43 * 4,) * 3)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
@@ -256,7 +255,6 @@ def test_checks_and_warnings_are_those_of_a_run() -> None:
     ]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("waits_in", ["step", "close"])
 @pytest.mark.parametrize("fault", ["hangs", "raises"])
@@ -276,7 +274,6 @@ def test_nothing_waits_beyond_the_timeout(fault: str, waits_in: str, monkeypatch
     assert run_on_ranks(2, script)[0] < (4.5 if fault == "hangs" else 2.5)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("waits_in", ["step", "close"])
 def test_evaluation_on_one_rank_may_outlast_the_timeout(waits_in: str, monkeypatch) -> None:

@@ -58,7 +58,6 @@ def _read_results(job) -> list[str]:
     return sorted(line for line in job.stdout.splitlines() if line.startswith("result"))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("variant", ["plain", "resumed", "unseeded", "workers"])
 @pytest.mark.parametrize("settings", SETTINGS, ids=["default", "tracking", "dpsgd", "waiting", "local steps"])
 def test_replay_has_the_bits_of_the_run(settings, variant: str, tmp_path: Path) -> None:
@@ -85,7 +84,6 @@ def traced(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("change", "message"),
     [

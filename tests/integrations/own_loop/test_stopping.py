@@ -28,7 +28,6 @@ def wrap(strategy="DPSGD", model=None, **settings):
     return model, optimizer, gs.Decentralized(model, optimizer, strategy, **settings)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_signal_stops_after_the_next_step_and_reaches_the_handler_of_the_script(number):
     def check():
@@ -50,7 +49,6 @@ def test_signal_stops_after_the_next_step_and_reaches_the_handler_of_the_script(
     warm.elsewhere(check)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("call", ["mean_model", "join", "state_dict", "should_stop", "close"])
 def test_call_within_a_step_is_refused_and_leaves_the_step_intact(call):
     model, optimizer, gossip = wrap()
@@ -102,7 +100,6 @@ def train(rank, strategy, *, state=None, signal_step=None, **settings):
     return flatten(model)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",

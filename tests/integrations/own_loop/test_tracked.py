@@ -49,7 +49,6 @@ class Job:
         return nn.utils.parameters_to_vector(self.average.shadow_params)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", FORMS)
 def test_tracked_average_resumes(form):
     data = list(batches(0))
@@ -90,7 +89,6 @@ def test_tensors_that_are_written_within_the_mean_model_keep_their_values():
     assert torch.equal(best["weight"], mlp()[0].weight)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("holder", "message"),
     [

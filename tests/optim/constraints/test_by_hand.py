@@ -97,7 +97,6 @@ def test_contains_accepts_only_feasible_points():
     assert KSparsePolytope(1.0, 2).violation(torch.tensor([1.0, -1.0, 0.5])) == 0.5
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("general", "special"),
     [

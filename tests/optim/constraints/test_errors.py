@@ -46,7 +46,6 @@ SCALED = {
 }
 
 
-@pytest.mark.sampled(19)
 @pytest.mark.parametrize("make", SCALED.values(), ids=SCALED)
 @pytest.mark.parametrize("radius", [0, -1, float("nan"), float("inf"), True, None, "5", "auto", "auto*0", "auto*x"])
 def test_invalid_radii_are_rejected(make, radius):

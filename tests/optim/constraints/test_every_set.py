@@ -31,7 +31,7 @@ def choose_shape(subject):
     return max((shape for shape in subject.shapes if math.prod(shape) < 30), key=math.prod, default=(3, 4))
 
 
-@pytest.mark.sampled(21)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["normal", "zero", "one-hot", "tied", "huge", "tiny"])
 def test_vertex_is_feasible_and_attains_the_support(subject, draw, kind):
     feasible_set = subject.scaled(R)
@@ -41,7 +41,6 @@ def test_vertex_is_feasible_and_attains_the_support(subject, draw, kind):
     assert abs((g * vertex).sum() + feasible_set.support(-g)) <= 1e-12 * g.abs().sum()
 
 
-@pytest.mark.sampled(4)
 def test_projection_satisfies_the_optimality_condition(subject, draw):
     feasible_set = subject.scaled(R)
     for seed, size in enumerate([0.1, 1.0, 3.0, 300.0]):
@@ -53,7 +52,7 @@ def test_projection_satisfies_the_optimality_condition(subject, draw):
         torch.testing.assert_close(feasible_set.project(x.float()), nearest.float(), rtol=0, atol=1e-5 * size)
 
 
-@pytest.mark.sampled(5, slow=52)
+@pytest.mark.slow
 @pytest.mark.parametrize("radius", [1e-6, R, 1e6])
 def test_projection_keeps_rounding_errors_and_corrects_larger_ones(subject, draw, radius):
     feasible_set = subject.scaled(radius)
@@ -68,7 +67,6 @@ def test_projection_keeps_rounding_errors_and_corrects_larger_ones(subject, draw
         assert feasible_set.project_rows(torch.stack([boundary, outside])).equal(torch.stack([boundary, corrected]))
 
 
-@pytest.mark.sampled(7)
 def test_rows_are_treated_separately(subject, draw):
     feasible_set = subject.scaled(R)
     g = draw("normal", choose_shape(subject), torch.float64, 3)

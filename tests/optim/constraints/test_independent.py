@@ -138,7 +138,6 @@ def tensor(values: np.ndarray, shape: tuple[int, ...]) -> torch.Tensor:
     return torch.from_numpy(values[: math.prod(shape)].copy()).view(shape)
 
 
-@pytest.mark.sampled(0, slow=3)
 @pytest.mark.slow
 @pytest.mark.parametrize("case", POLYTOPES.values(), ids=POLYTOPES)
 def test_polytopes_match_independent_solvers(case):
@@ -171,7 +170,7 @@ def hull_point(vertices: np.ndarray, x: np.ndarray) -> np.ndarray:
     return vertices.T @ (combination / combination.sum())
 
 
-@pytest.mark.sampled(1, expensive=["simplex", "hypersimplex", "Birkhoff"])
+@pytest.mark.slow
 @pytest.mark.parametrize("case", POLYTOPES.values(), ids=POLYTOPES)
 def test_polytope_violation_matches_the_inequalities(case):
     rng = np.random.default_rng(0)
@@ -300,7 +299,6 @@ CURVED = {
 }
 
 
-@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize("case", CURVED.values(), ids=CURVED)
 def test_curved_sets_match_independent_solvers(case):
     assert not case.constraint.polytope

@@ -10,7 +10,6 @@ from gossipsim.optim.constraints import L1, L2, KSupportBall
 from gossipsim.optim.constraints.base import Place
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("k", [1, 2, 3, 5])
 def test_oracle_norm_and_projection_equal_cvxpy(k, draw):

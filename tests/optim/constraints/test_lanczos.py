@@ -14,7 +14,7 @@ from tests.optim.constraints.matrices import (
 )
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MATRICES)
 @pytest.mark.parametrize("scale", [1.0, 1e30, 1e-30])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])

@@ -23,7 +23,6 @@ MODULES = [
 ]
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("module", MODULES, ids=str)
 @pytest.mark.parametrize("name", ["weight", "bias"])
 def test_automatic_radius_is_the_mean_initial_norm(module, name):

@@ -26,7 +26,7 @@ def chosen(subject, where):
     return subject.shapes[where % len(subject.shapes)]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(**CASES)
 def test_oracle_is_tight_and_feasible(subject, draw, kind, where, dtype, radius, seed):
@@ -44,7 +44,7 @@ def test_oracle_is_tight_and_feasible(subject, draw, kind, where, dtype, radius,
         assert best == pytest.approx(float(one.support(g)), rel=4 * eps(dtype))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @settings(max_examples=8, deadline=None)
 @given(**CASES)
 def test_oracle_beats_other_points(subject, draw, kind, where, dtype, radius, seed):
@@ -58,7 +58,7 @@ def test_oracle_beats_other_points(subject, draw, kind, where, dtype, radius, se
         assert value >= best - (1e-12 + subject.loss) * max(size, abs(value))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(**CASES)
 def test_projection_returns_the_nearest_feasible_point(subject, draw, kind, where, dtype, radius, seed):

@@ -64,7 +64,7 @@ CASES = {
 }
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_only_values_that_depend_on_the_batches_get_a_caveat(case, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

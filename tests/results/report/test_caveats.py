@@ -37,7 +37,6 @@ def list_views(results):
     return [screen.getvalue(), repr(results), *tables, " ".join(comments), " ".join(section.headline.caveats)]
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("caveat", "trainer", "baseline", "sent", "steps", "applies"),
     [

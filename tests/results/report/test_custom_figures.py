@@ -231,7 +231,7 @@ def test_figure_of_an_unrecorded_metric_warns(tmp_path: Path) -> None:
         report.plots(done)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("figure", "message"),
     [

@@ -110,7 +110,6 @@ def test_tables_have_methods_in_rows_and_star_only_clear_winners(tmp_path: Path)
     ]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("graphs", "columns"), [(5, "lccccc"), (8, "lcccc")])
 def test_latex_columns_that_exceed_a_page_continue_below(tmp_path: Path, graphs: int, columns: str) -> None:

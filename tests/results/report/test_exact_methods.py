@@ -17,7 +17,6 @@ from tests.results import fake_experiment
 ENDS = {"SGD": [1e-9, 0.0, -4e-16], "Adam": [1e-12, 2e-16, 0.0]}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("start", [1.0, 0.0])
 def test_an_experiment_that_ends_at_zero_has_its_report(start: float, tmp_path: Path) -> None:

@@ -235,7 +235,7 @@ def check_marks(results, study, metric):
         assert starred == (set() if condition.undecided else winners)
 
 
-@pytest.mark.sampled(2, slow=20)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_cell_without_the_metric_is_named_and_changes_no_verdict(seed):
     study, metric = draw_study(seed)
@@ -257,7 +257,7 @@ def test_cell_without_the_metric_is_named_and_changes_no_verdict(seed):
     check_line(dict(headline.conditions).get("nodes=4", headline.finding), study[4])
 
 
-@pytest.mark.sampled(1, slow=67)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(200))
 def test_headline_and_marks_state_the_expected_comparison(seed):
     study, metric = draw_study(seed)

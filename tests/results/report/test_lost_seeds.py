@@ -29,7 +29,6 @@ def read_crosses(axes: Axes) -> list[float]:
     return [marks.get_offsets()[0][0] for marks in axes.collections if not marks.get_in_layout()]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("view", ["plot", "figure", "report"])
 def test_diverged_seeds_are_marked_at_their_number(view: str) -> None:
     axes = draw(build_sweep(SGD=RATES), view)

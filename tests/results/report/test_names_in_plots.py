@@ -12,7 +12,6 @@ from tests.results.in_memory import make_results, make_run
 NAME = r"Ours ($\eta \le 1$)"  # matplotlib has no \le
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"x": "optimizer"}])
 def test_names_stay_text(options):
     assert NAME in draw(options)

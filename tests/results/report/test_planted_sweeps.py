@@ -116,7 +116,7 @@ def check_report(sweep, results, marks):
     return frozenset(means)
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(210))
 def test_all_views_name_the_planted_winners(seed, tmp_path):
     sweep = plant_sweep(seed)

@@ -31,7 +31,6 @@ def get_opening(results):
     return choose_opening(results.cells, choose_lead(results.cells), ())
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("cost", "price"), [(STEPS, 1), (BYTES, 100)])
 @pytest.mark.parametrize("floors", [[0.0], [0.0, 0.1], [0.2, 0.1]], ids=["one cell", "one misses", "all miss"])
 def test_cost_of_an_error_opens_with_curves_and_the_target(cost, price, floors):
@@ -47,7 +46,6 @@ def test_cost_of_an_error_opens_with_curves_and_the_target(cost, price, floors):
     assert get_opening(results).metric == ("suboptimality" if all(floors) else cost)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("within", [None, [], ["strategy"], ["network.nodes"]])
 def test_cost_is_drawn_over_a_number_outside_of_within(within):
     runs = [
@@ -64,7 +62,7 @@ def test_cost_is_drawn_over_a_number_outside_of_within(within):
         assert read_lines(axes)[name].tolist() == expected
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rank_by", "count", "shown"),
     [
@@ -100,7 +98,6 @@ def test_curves_count_the_steps_that_the_user_gave(given, batches, axis):
     assert choose_x_axis([run]) == axis
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("path", ["strategy", "strategy.params.compressor", "network.compression"])
 def test_each_compressor_has_a_line_through_its_budgets(path):
     runs = []

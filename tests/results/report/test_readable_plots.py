@@ -69,7 +69,6 @@ SWEEPS = {
 }
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("sweep", SWEEPS)
 def test_no_tick_label_touches_another(sweep: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -66,7 +66,6 @@ def check_redrawing(results, monkeypatch):
         pyplot.close("all")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(len(METHODS)), ids=METHODS)
 def test_plot_redraws_the_figures_of_each_planted_shape(seed, tmp_path, monkeypatch):
@@ -74,7 +73,6 @@ def test_plot_redraws_the_figures_of_each_planted_shape(seed, tmp_path, monkeypa
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=4)
 @pytest.mark.parametrize("seed", range(len(METHODS), 35))
 def test_plot_redraws_the_figures_of_further_sweeps(seed, tmp_path, monkeypatch):
     check_redrawing(plant_sweep(seed).build_results(tmp_path, order=0), monkeypatch)

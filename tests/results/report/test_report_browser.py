@@ -538,7 +538,6 @@ def test_bytes_have_units_and_a_chosen_scale_stays(tab: Any) -> None:
     assert "B · " in tab.evaluate("document.querySelector('#section-0 .chart').data.at(-1).hovertext.at(-1)")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("is_edited", [False, True])
 def test_the_command_of_the_page_repeats_the_experiment_elsewhere(
     is_edited: bool, browser: Any, tmp_path: Path

@@ -350,7 +350,6 @@ def points_of(figure: Figure) -> int:
     return sum(len(np.atleast_1d(line.get_xdata())) for line in lines)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("numeric", [True, False])
 def test_plots_show_every_cell(numeric: bool, tmp_path: Path, drawn: dict[str, Figure]) -> None:

@@ -129,7 +129,6 @@ def test_heat_map_shows_counts_as_shades_and_numbers() -> None:
     assert "alpha=0.1" in format_caption(replace(placement(counts), cells=["alpha=0.1"]))
 
 
-@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("nodes", [25, 100, 300, 519, 1000, MAX_NODES])
 def test_large_heat_map_has_a_pixel_row_per_node(nodes: int) -> None:
     figure = draw_heat_map(placement(np.eye(nodes, 10, dtype=int) + 1))
@@ -143,7 +142,6 @@ def test_large_heat_map_has_a_pixel_row_per_node(nodes: int) -> None:
     assert figure.get_figheight() < 16
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", [(1, 1), (1, 10), (2, 2), (24, 16), (24, 100), (40, 2)])
 def test_heat_map_handles_small_and_wide_shapes(shape: tuple[int, int], tmp_path: Path) -> None:

@@ -219,7 +219,6 @@ def test_curves_with_all_rounds_or_enough_evaluations_get_no_advice(length, step
     assert advise_on_axis([make_fedavg_cell(length, 1, steps=steps, eval_every=eval_every)], "round") == []
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [strategy("FedAvg", local_steps=5), strategy("Scaffnew", probability=0.3)])
 def test_runs_that_were_started_with_targets_get_no_advice(tmp_path, method):

@@ -23,7 +23,6 @@ def make_seeds(name, statistics, of_nodes, averaged):
         yield replace(run, summary={**run.summary, "running_statistics": statistics})
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("statistics", "averaged", "is_clear"),
     [
@@ -47,7 +46,6 @@ class FrozenNorm(nn.BatchNorm1d):
         return super().train(False)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("norm", "expected"),
@@ -82,7 +80,7 @@ def test_local_statistics_are_named_if_the_nodes_lead():
     assert "BatchNorm" not in results.to_markdown("test_accuracy")
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "has_caveat", "has_remedy"),
     [
@@ -145,7 +143,7 @@ class Retying(nn.Linear):
         return super().forward(x) + self.b
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("starts_tied", "first_input", "settings", "warns"),
     [
@@ -166,7 +164,7 @@ def test_tied_buffers_are_averaged_or_get_a_warning(starts_tied, first_input, se
         assert run.model().b == (run.model(0).b + run.model(1).b) / 2
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sign", "settings"),
     [

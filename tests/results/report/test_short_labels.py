@@ -41,7 +41,6 @@ def list_labels(results, name="optimizer"):
     return [cell.labels[name] for cell in results.cells]
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("rival", "expected"),
     [
@@ -127,7 +126,6 @@ def test_only_a_piped_table_repeats_the_shared_seed(is_terminal, monkeypatch):
     assert ("seed per run" in repr(results)) != is_terminal
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("label", [FULL, SFW])
 def test_colors_accept_both_forms_of_a_label(label):
     axes = study(frank_wolfe(), "SGD").plot("val_loss", colors={label: "#123456"})
@@ -135,7 +133,6 @@ def test_colors_accept_both_forms_of_a_label(label):
     assert {line.get_label(): line.get_color() for line in axes.lines}[SFW] == "#123456"
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("within", [["network.topology"], ["network.nodes"], []])
 def test_panels_follow_within(within):
     results = study("SGD", grid={"network.topology": ["ring", "star"], "network.nodes": [4, 6, 8]})
@@ -146,7 +143,6 @@ def test_panels_follow_within(within):
 FAST = f"{SFW}(lr=1, constraint=L2(radius=10))"
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
     [

@@ -217,7 +217,6 @@ def compile_latex(engine: str, body: str, folder: Path) -> str:
     return output
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["pdflatex", pytest.param("lualatex", marks=pytest.mark.slow)])
 def test_latex_compiles(results: Results, tmp_path: Path, engine: str) -> None:

@@ -147,7 +147,7 @@ def read_entries(axes: Axes) -> dict[str, str]:
     return dict(zip(read_legend(axes), colors, strict=True))
 
 
-@pytest.mark.sampled(1, slow=3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "options"),
     [
@@ -169,7 +169,6 @@ def test_selections_in_a_loop_have_the_names_and_colors_of_the_whole(setting, op
     assert read_entries(axes) == read_entries(study.plot(METRIC, ax=Figure().subplots(), **options))
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("colors", [None, "optimizer"])
 def test_further_metric_keeps_the_color_and_changes_the_pattern(colors) -> None:
     records = [{"val_loss": 2, "test_loss": 3}, {"val_loss": 1, "test_loss": 2}]
@@ -183,7 +182,6 @@ def test_further_metric_keeps_the_color_and_changes_the_pattern(colors) -> None:
     assert [line.is_dashed() for line in axes.get_legend_handles_labels()[0]] == [False, False, True, True]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("selections", [[{"nodes": 8}, {"nodes": 4}], [{"nodes": 4, "seed": k} for k in (0, 1)]])
 def test_lines_beside_a_panel_or_another_seed_stay_distinct(selections) -> None:
     axes = Figure().subplots()

@@ -141,7 +141,6 @@ def test_averaged_model_yields_only_to_another_metric_of_the_figure():
     assert set(replace(lead, figure="consensus").essential) == {lead.metric, "consensus"}
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("spread", "ending"),
     [
@@ -266,7 +265,6 @@ def without_baseline(skewed):
     return order, results.best().key
 
 
-@pytest.mark.sampled(0, slow=3)
 @pytest.mark.slow
 @pytest.mark.parametrize("baseline", BASELINES)
 def test_adding_a_baseline_never_reorders_the_other_cells(skewed, without_baseline, baseline):

@@ -62,7 +62,6 @@ def test_drawings_stay_here_without_a_worker(count, processes, attempts, monkeyp
     assert (progress, len(started)) == (list(range(count)), attempts)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("mishap", [None, "crash", "hang"])
 def test_drawings_of_a_failed_worker_are_repeated(mishap, tmp_path, monkeypatch):

@@ -59,7 +59,7 @@ CASES = {
 }
 
 
-@pytest.mark.sampled(2, slow=8)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_stored_overrides_give_the_same_keys_and_labels(case):
     document, overrides = CASES[case]
@@ -68,7 +68,6 @@ def test_stored_overrides_give_the_same_keys_and_labels(case):
     assert [run.labels for run in repeat(planned).runs] == [run.labels for run in planned.runs]
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("document", "overrides"),
     [
@@ -100,7 +99,6 @@ def test_task_directories_are_written_in_place(write):
     assert repeat(planned).document == experiment(tasks=[first, inline])
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "text", "changes"),
     [
@@ -118,9 +116,6 @@ def test_files_beside_the_original_are_found(write, name, text, changes):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(
-    0, expensive=["equal_time*", "optimizers_*", "pruning_tuning", "sparse_*", "strategies_*", "which_graph*"]
-)
 @pytest.mark.parametrize("name", list_builtin_experiments())
 def test_stored_form_of_shipped_experiment_gives_the_same_keys(name):
     planned = plan(name)

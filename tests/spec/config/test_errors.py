@@ -15,7 +15,7 @@ from tests.spec.config.conftest import errors_of, experiment, spec
 Write = Callable[[str, Any], Path]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
@@ -121,7 +121,6 @@ def _optimizers(*specs: Any, model: Any = "parts.model") -> dict[str, Any]:
     return experiment(tasks=[{"task": "parts.Task", "models": [model], "optimizers": list(specs)}])
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("config", "expected"),
     [

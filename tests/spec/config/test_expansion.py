@@ -123,7 +123,6 @@ def test_overrides_reach_every_optimizer_end_a_sweep_and_go_below_one() -> None:
     assert line.startswith("--set optimizer.params.lrr: parts.optimizer takes no 'lrr' (did you mean 'lr'?)")
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("grid", "expected"),
     [
@@ -188,7 +187,6 @@ def test_an_override_ends_tuning_or_changes_the_candidates() -> None:
     assert [row[2] for row in changed] == [7, 8, 9]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("optimizers", "expected"),
     [
@@ -251,7 +249,6 @@ def test_plan_reads_targets_and_selection() -> None:
     assert plan(experiment(), overrides={"selection.metric": "val_loss"}).selection == {"metric": "val_loss"}
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [

@@ -142,7 +142,6 @@ def test_unknown_name_in_a_schedule_is_reported_with_its_location() -> None:
         runs_of(with_params(COSINE, T_max="=kappa"), {"steps": 40})
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "optimizer",
     [

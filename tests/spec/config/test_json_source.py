@@ -50,7 +50,6 @@ def test_parser_never_raises_or_accepts_invalid_json(text: str) -> None:
         assert source.problems or source.value == expected
 
 
-@pytest.mark.sampled(8)
 @pytest.mark.parametrize(
     ("text", "line", "message"),
     [

@@ -6,7 +6,6 @@ from gossipsim.spec.config import ConfigError, plan
 from tests.helpers import config, spec
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("order", [list, reversed])
 @pytest.mark.parametrize(
     ("parts", "path", "names", "param", "runs"),

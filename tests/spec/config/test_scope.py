@@ -38,7 +38,6 @@ def test_baseline_runs_once_for_each_value_of_its_own_settings():
     assert planned.notes == {"SGD has no radius, so it runs once instead of once per value"}
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("path", "values", "name"),
     [
@@ -121,7 +120,6 @@ def test_name_in_the_own_tune_of_a_part_that_lacks_it_warns(config):
     assert "[1].tune.step_size: SGD takes no 'step_size' (did you mean 'lr'?)" in str(warning)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("config", "overrides"),
     [

@@ -38,7 +38,6 @@ PARTS = {
 }
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
 def test_formula_equals_the_number_and_the_seeds_stay_one_cell(part):

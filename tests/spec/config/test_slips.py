@@ -14,7 +14,6 @@ PINGS = spec("Links", compute=0.01, latency=spec("PerEdge", path="pings.csv"))
 CHOCO = spec("CHOCO", compressor=spec("TopK", fraction=0.5), gamma=0.4)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("overrides", "remedy"),
     [

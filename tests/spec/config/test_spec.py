@@ -35,7 +35,6 @@ def test_normalize_spec_copies_and_fills_defaults() -> None:
         normalize_spec({"class": "a.B", "params": 3})
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("path", "message"),
     [
@@ -60,7 +59,6 @@ def test_locate_explains_invalid_paths(path: str, message: str, workplace: Path)
         locate(path)
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("given", "path", "message"),
     [

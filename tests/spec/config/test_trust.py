@@ -118,7 +118,6 @@ def test_a_refused_module_is_not_imported() -> None:
     assert set(sys.modules) == loaded
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "path",
     GOOD.split(),

@@ -46,7 +46,6 @@ def broken(name: str) -> Any:
     }[name]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["BEER", "MoTEF", "ClippedGossip", "Krum", "Teleportation"])
 def test_broken_method_fails_the_first_claim_of_its_paper(name: str, tmp_path: Path) -> None:

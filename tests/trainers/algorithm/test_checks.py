@@ -55,7 +55,6 @@ PATH = {"topology": {"class": "networkx.path_graph", "params": {}}}
 GOSSIP = "LocalThenGossip"
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("strategy", "settings", "optimizer", "expected"),
     [

@@ -37,7 +37,6 @@ def train(strategy, **options):
     return gs.train(build_network, (x, (x[:, 0] > 5).long()), strategy=strategy, lr=0.1, **options).runs[0]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_buffers_travel_as_in_the_built_in_fedavg(processes, tmp_path, monkeypatch):

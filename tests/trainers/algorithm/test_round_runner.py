@@ -131,7 +131,6 @@ def test_own_state_dict_replaces_the_attributes():
     strategy.load_state_dict.assert_called_once_with([7])
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("network", "warning"),
     [
@@ -155,7 +154,6 @@ def test_network_setting_is_unused_without_an_exchange(network, warning):
 FRANK_WOLFE = {"optimizer": partial(FrankWolfe, constraint=Linf(1.0), step_size=0.5)}
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("run_round", "recipe", "spec", "beginnings"),
     [

@@ -103,7 +103,6 @@ def test_rounds_that_only_initialize_are_not_steps():
     assert (run.summary["rounds"], run.summary["warnings"]) == (7, [])
 
 
-@pytest.mark.sampled(0, expensive=["closed", "fast"])
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["stacked", *(name for name in COMPILED)])
 def test_gradients_of_an_engine_do_not_count_as_writes(engine):
@@ -189,7 +188,6 @@ class EndsWithGradient(Plain):
         nodes.X[:] = mix(nodes.X)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("counts", "steps", "plan"), [((1,), 3, "smsmsm"), ((2,), 4, "ssmssm"), ((2,), 5, "ssmssms"), ((1, 2), 2, "sms")]
@@ -227,7 +225,6 @@ class Shaken(Plain):
             nodes.X[0] += draw()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("library", "processes"), [("torch", 1), ("numpy", 2), ("random", 1)])
 def test_global_generator_causes_one_warning(library, processes):
@@ -256,7 +253,6 @@ def test_draws_of_models_and_callbacks_are_not_the_strategys():
     assert not any("nodes.rand" in text for text in run.summary["warnings"])
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("strategy", "count"), [(Shaken, 1), (TwoSteps, 0), (StartsLate, 0)])
 def test_own_loop_warns_of_the_strategys_draws_but_not_of_the_scripts(strategy, count):
     model = nn.Linear(3, 1)
@@ -295,7 +291,6 @@ class HasOwnGenerator(Plain):
         nodes.X[:] += np.random.default_rng().random()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "advice"),

@@ -28,7 +28,6 @@ def table(path, names, heading="who"):
     return str(path)
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", NAMES)
 def test_groups_and_classes_are_compared_as_they_are_written(kind, tmp_path):
     names = NAMES[kind]

@@ -118,7 +118,7 @@ TABLES = {
 }
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("make", TABLES, ids=lambda make: make.__name__)
 def test_a_public_table_trains_as_it_is_downloaded(make, tmp_path):
     params, samples, features, classes = TABLES[make]

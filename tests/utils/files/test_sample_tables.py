@@ -77,7 +77,6 @@ def read(path, content, **options):
     return read_tables({"path": str(path)}, **({"target": "kind"} | options))["path"]
 
 
-@pytest.mark.sampled(10)
 @pytest.mark.parametrize("way", WAYS)
 def test_any_way_of_saving_gives_the_same_samples(way, tmp_path):
     found = read(tmp_path / "table.csv", WAYS[way])

@@ -103,7 +103,7 @@ def clean(tmp_path_factory):
     return {kind: read(str(folder / f"{kind}.csv")) for kind, (read, _) in KINDS.items()}
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_a_table_is_the_same_however_it_is_saved(way, clean, tmp_path):
     for kind, (read, lines) in KINDS.items():
@@ -121,7 +121,6 @@ def test_clean_files_give_the_expected_values(clean):
     assert clean["partition"] == [[0, 5], [3, 4], [2], [1]]
 
 
-@pytest.mark.sampled(7)
 @pytest.mark.parametrize(
     ("kind", "text", "says"),
     [

@@ -46,7 +46,6 @@ def added(dtype: torch.dtype, made: Native) -> torch.Tensor:
     return y
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_native_code_rounds_every_operation(dtype: torch.dtype, folder: Path) -> None:
     x, y = (torch.tensor(AWKWARD, dtype=dtype)[k].flatten() for k in np.indices((10, 10)))
