@@ -195,23 +195,32 @@ def test_page_and_readme_agree_with_the_stored_findings() -> None:
     assert [key for key, name in HEADINGS.items() if f"{counts[key]} {name.lower()}" not in readme] == []
 
 
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:variant=.away. does not converge linearly")  # a setting of FrankWolfe.jl
-@pytest.mark.parametrize(
-    ("first", "stride"), [pytest.param(0, 1, marks=pytest.mark.exhaustive), *((first, 8) for first in range(8))]
-)
-def test_papers_reproduce_within_three_minutes(place: Workplace, first: int, stride: int) -> None:
-    """With the verdicts that the documentation has, for all papers or for every eighth.
-
-    Three minutes on two cores are 360 s of processor time, the command's and that of the processes it starts. This is
-    what counts here, since other tests share the cores; that the command keeps both of them busy is not tested.
-    """
-    started = _processor_seconds()
-    names = list_default_papers(quick=True)[first::stride] if stride > 1 else []
-    rows = json.loads(place.call("reproduce", *names, "--quick", "--json").out)
-    assert _processor_seconds() - started < 2 * 180
-    assert len({row["paper"] for row in rows}) >= len(range(first, 15, stride))
+def check_verdicts(rows: list[dict[str, Any]]) -> None:
+    """They are those that the documentation has."""
     for row in rows:
         (stored,) = [each for each in PAGE.entries[row["experiment"]].rows if each.claim.statement == row["claim"]]
         assert stored.finding is not None
         assert (row["verdict"], row["verdicts"][0]) == (stored.finding.verdict, stored.verdicts[0]), row
+
+
+@pytest.mark.slow
+def test_three_papers_have_their_documented_verdicts(place: Workplace) -> None:
+    names = {"ceca", "dpsgd", "matcha"}
+    assert names < set(list_default_papers(quick=True))
+    rows = json.loads(place.call("reproduce", *sorted(names), "--quick", "--json").out)
+    assert {row["experiment"] for row in rows} == names
+    check_verdicts(rows)
+
+
+@pytest.mark.release
+@pytest.mark.filterwarnings("ignore:variant=.away. does not converge linearly")  # a setting of FrankWolfe.jl
+def test_papers_reproduce_within_three_minutes(place: Workplace) -> None:
+    """Three minutes on two cores are 360 s of processor time, the command's and that of the processes it starts.
+
+    This is what counts here, since other tests share the cores; that the command keeps both of them busy is not tested.
+    """
+    started = _processor_seconds()
+    rows = json.loads(place.call("reproduce", "--quick", "--json").out)
+    assert _processor_seconds() - started < 2 * 180
+    assert len({row["paper"] for row in rows}) >= 15
+    check_verdicts(rows)
