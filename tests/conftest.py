@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import atexit
 import gc
+import importlib
+import inspect
 import math
 import os
 import shutil
@@ -64,6 +66,17 @@ WARNING_FILTERS = [
 ]
 
 
+FORKS_IMPORT = (
+    "torch._dynamo",  # the first optimizer imports it
+    "torch.distributed.run",
+    "gossipsim.cli",
+    "gossipsim.experiments.execution.local",
+    "gossipsim.experiments.execution.torchrun",
+    "gossipsim.integrations.own_loop.decentralized",
+    "gossipsim.world.agent",
+)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     for line in WARNING_FILTERS:
         config.addinivalue_line("filterwarnings", line)
@@ -86,10 +99,10 @@ def pytest_collection() -> None:
 @pytest.fixture(autouse=True, scope="session")
 def _ready_to_fork() -> Iterator[None]:
     """Sets one thread for BLAS, and does once what every forked process would repeat."""
-    import torch._dynamo  # noqa: F401  # the first optimizer imports it
-
-    import gossipsim.cli  # noqa: F401
-
+    for name in FORKS_IMPORT:
+        importlib.import_module(name)
+    for package in ("compression", "data", "models", "network", "optim", "strategies", "tasks", "trainers"):
+        inspect.getmembers(importlib.import_module(f"gossipsim.{package}"))  # their names are imported lazily
     threadpoolctl.threadpool_limits(1, user_api="blas")
     gc.freeze()
     atexit.register(gc.unfreeze)  # extension modules report frozen objects as leaks

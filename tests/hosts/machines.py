@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -10,20 +12,24 @@ import uuid
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from tests import warm
+from tests.hosts import warm_python
 from tests.hosts.hosts import Hosts
 
 ROOT = Path(__file__).parents[2]
 PATIENCE = 600
 
 _BOOT = """
+mount --make-rprivate /
+mount -t proc proc /proc
 hostname "$1"
 mount --bind etc/hosts /etc/hosts
 mount --bind /dev/null /etc/resolv.conf
 mount --bind etc/boot_id /proc/sys/kernel/random/boot_id
 mount -t tmpfs spool /var/spool
-bash -c "$2"
-exit
 """
+
+_PR_SET_PDEATHSIG = 1
 
 
 class Machine:
@@ -37,6 +43,8 @@ class Machine:
         (folder / "etc").mkdir(parents=True)
         (folder / "etc/boot_id").write_text(str(uuid.uuid4()))
         (folder / "launch").symlink_to(ROOT / "launch")
+        (folder / "bin").mkdir()
+        warm_python.install(folder / "bin")
         self.rename(folder.name)
 
     def rename(self, name: str, own_address: str = "127.0.1.1", known: Sequence[Machine] = ()) -> None:
@@ -55,16 +63,19 @@ class Machine:
         ):
             subprocess.run(["ip", "-n", self._namespace, *command.split()], check=True)
 
-    def start(self, command: str) -> None:
-        """Starts a line of bash. Its processes end with it."""
+    def start(self, command: str, *, is_cold: bool = False) -> None:
+        """Starts a line of bash. Its processes end with it.
+
+        Args:
+            is_cold: Whether `python` starts a new interpreter. Otherwise it forks, and draws no report.
+        """
         prepared = ("GLOO_", "NCCL_", "GOSSIPSIM_", "OMP_", "MKL_", "TORCH")
         environment = {name: value for name, value in os.environ.items() if not name.startswith(prepared)}
-        environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        enter = ["nsenter", f"--net=/run/netns/{self._namespace}"]
-        isolate = ["unshare", "--uts", "--pid", "--mount-proc", "--kill-child"]
-        words = [*enter, *isolate, "bash", "-ec", _BOOT, "boot", self.name, command]
+        programs = Path(sys.executable).parent if is_cold else self.folder / "bin"
+        environment |= {"PATH": f"{programs}:{os.environ['PATH']}", warm.NAMESPACE: self._namespace}
+        words = [sys.executable, "-c", f"from {__name__} import boot; boot({self.name!r}, {command!r})"]
         with (self.folder / f"{len(self._jobs) + 1}.log").open("w") as log:
-            self._jobs.append(subprocess.Popen(words, cwd=self.folder, env=environment, stdout=log, stderr=log))
+            self._jobs.append(warm.Popen(words, cwd=self.folder, env=environment, stdout=log, stderr=log))
 
     @property
     def output(self) -> str:
@@ -79,6 +90,16 @@ class Machine:
         for job in self._jobs:
             job.kill()
             job.wait()
+
+
+def boot(name: str, command: str) -> None:
+    """Runs a command with its own host name, mounts and process IDs. All its processes end with this one."""
+    os.unshare(os.CLONE_NEWUTS | os.CLONE_NEWNS | os.CLONE_NEWPID)
+    if first_process := os.fork():
+        sys.exit(os.waitstatus_to_exitcode(os.waitpid(first_process, 0)[1]))
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    subprocess.run(["bash", "-ec", _BOOT, "boot", name], check=True)
+    sys.exit(warm_python.serve(["bash", "-c", command]))
 
 
 class Machines:

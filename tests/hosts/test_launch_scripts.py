@@ -33,7 +33,7 @@ def read_command(file, pattern):
 
 
 DOCUMENTED_MULTIHOST = read_command("docs/clusters.md", "HEAD=")
-MULTIHOST = DOCUMENTED_MULTIHOST.replace("PROCESSES=4", "PROCESSES=2")  # each process takes seconds to import torch
+MULTIHOST = DOCUMENTED_MULTIHOST.replace("PROCESSES=4", "PROCESSES=2")
 
 
 @pytest.fixture
@@ -67,11 +67,12 @@ def kill_when(condition, machines):
 
 
 def test_debian_machines_without_dns_wait_for_a_late_head(machines):
+    """The head starts new interpreters, so they import what a user's would."""
     head, other = machines
     assert read_command("launch/multihost.sh", "HEAD=") == DOCUMENTED_MULTIHOST
     other.start(MULTIHOST)
     wait_until(lambda: "waiting up to 30 minutes for the head 10.0.0.1:29500" in other.output, [other])
-    head.start(MULTIHOST)
+    head.start(f"{MULTIHOST} --no-plots", is_cold=True)
     wait_for_success(machines)
     assert "8 nodes on 4 processes (shared memory and gloo, cpu)" in head.output
     assert "rank 0 is on zeta (10.0.0.1)" in head.output
@@ -149,7 +150,7 @@ def start_one_job_per_node(machines):
 
 def fail_under_plain_torchrun(machines):
     for rank, machine in enumerate(machines):
-        torchrun = f"torchrun --nnodes=2 --node_rank={rank} --master_addr=10.0.0.1"
+        torchrun = f"python -m torch.distributed.run --nnodes=2 --node_rank={rank} --master_addr=10.0.0.1"
         machine.start(f"{torchrun} -m gossipsim.runner --config {QUICKSTART}")
     for machine in machines:
         wait_until(lambda machine=machine: machine.status is not None, [machine])
