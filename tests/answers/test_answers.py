@@ -12,7 +12,7 @@ from tests.answers.runs import measure_difference
 
 
 def list_cases() -> Iterator[object]:
-    """The first answer of each project is fast. The slow suite runs all others in every commit."""
+    """The first answer of each project is fast, and the others are slow."""
     repositories = set()
     for answer in read_answers():
         marks = [pytest.mark.slow] if answer.repository in repositories else []

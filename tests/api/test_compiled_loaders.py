@@ -24,15 +24,15 @@ def add_noise(inputs, generator):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("loader", LOADERS)
 @pytest.mark.parametrize(
-    ("engine", "settings"),
+    ("engine", "loader", "settings"),
     [
-        ("fast", {}),
-        ("fast", {"strategy": "GradientTracking", "optimizer": torch.optim.Adam, "lr": 0.01}),
-        ("fast", {"augment": add_noise}),
-        ("closed", {}),
-        ("closed", {"strategy": "GradientTracking"}),
+        ("fast", "weighted", {}),
+        ("fast", "per node", {"strategy": "GradientTracking", "optimizer": torch.optim.Adam, "lr": 0.01}),
+        ("fast", "shuffled", {"augment": add_noise}),
+        ("closed", "shuffled", {}),
+        ("closed", "per node", {}),
+        ("closed", "weighted", {"strategy": "GradientTracking"}),
     ],
 )
 def test_compiled_engines_follow_the_sampler(loader, engine, settings):
@@ -47,9 +47,15 @@ def test_compiled_engines_follow_the_sampler(loader, engine, settings):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("law", ["layout", "resume"])
-@pytest.mark.parametrize("loader", LOADERS)
-@pytest.mark.parametrize("engine", MODELS)
+@pytest.mark.parametrize(
+    ("engine", "loader", "law"),
+    [
+        *(("fast", loader, "resume") for loader in LOADERS),
+        ("fast", "per node", "layout"),
+        ("closed", "shuffled", "layout"),
+        ("closed", "weighted", "resume"),
+    ],
+)
 def test_laws_hold_for_loaders(law, loader, engine):
     task = {"class": "gossipsim.tasks.DatasetTask", "params": {"train": LOADERS[loader]}}
     optimizer = {"class": "torch.optim.SGD", "params": {"lr": 0.1}}
@@ -61,4 +67,4 @@ def test_laws_hold_for_loaders(law, loader, engine):
         "network": {"nodes": 3},
         "strategy": "gossipsim.strategies.GradientTracking",
     }
-    getattr(gs.testing, law)(config, **{"processes": (1, 2, 3)} if law == "layout" else {})
+    getattr(gs.testing, law)(config, **{"processes": (1, 2)} if law == "layout" else {})

@@ -126,8 +126,14 @@ def test_result_that_was_stored_without_a_verdict_has_none() -> None:
     assert "new=True" in warn_not_converged(stored)[0]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(200))
+FEW_SEEDS = (1, 8, 10, 19, 22, 29, 30, 37, 41, 48)
+"""They have each loss, and each set or regularizer, with good and with bad scaling."""
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(seed, marks=pytest.mark.slow if seed in FEW_SEEDS else pytest.mark.release) for seed in range(200)],
+)
 def test_converged_run_is_near_the_minimum_of_cvxpy(seed) -> None:
     from tests.api.convex_problems import make_problem
 

@@ -236,28 +236,28 @@ def shuffled(node):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("law", ["layout", "resume", "degenerate"])
 @pytest.mark.parametrize(
-    "params",
+    ("params", "laws"),
     [
-        {"train": f"{__name__}.Noisy"},
-        {"train": f"{__name__}.Noisy", "training_step": f"{__name__}.noisy_step"},
-        {"train": DataLoader(Noisy(), 3, shuffle=True), "collate": "torch.utils.data.default_collate"},
-        {"train": DataLoader(Noisy(), 3, shuffle=True, num_workers=2)},
-        {"train": DataLoader(Noisy(), 3, shuffle=True, num_workers=2), "training_step": noisy_step},
-        {"train": gs.per_node(shuffled), "training_step": noisy_step},
+        ({"train": f"{__name__}.Noisy"}, ["layout", "degenerate"]),
+        ({"train": f"{__name__}.Noisy", "training_step": f"{__name__}.noisy_step"}, ["resume"]),
+        ({"train": DataLoader(Noisy(), 3, shuffle=True), "collate": "torch.utils.data.default_collate"}, ["resume"]),
+        ({"train": DataLoader(Noisy(), 3, shuffle=True, num_workers=2)}, ["degenerate"]),
+        ({"train": DataLoader(Noisy(), 3, shuffle=True, num_workers=2), "training_step": noisy_step}, ["resume"]),
+        ({"train": gs.per_node(shuffled), "training_step": noisy_step}, ["layout", "degenerate"]),
     ],
 )
-def test_laws_hold_for_random_data_steps_and_optimizers(params, law):
+def test_laws_hold_for_random_data_steps_and_optimizers(params, laws):
     task = {"class": "gossipsim.tasks.DatasetTask", "params": params | {"val": Noisy()}}
     config = {
         "name": "laws",
         "tasks": [{"task": task, "models": [WarmingUp], "optimizers": [partial(Langevin, lr=0.1)]}],
         "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": {"steps": 8, "batch_size": 3}},
-        "network": {"nodes": 4},
-        "strategy": gs.strategies.LocalThenGossip if law == "degenerate" else gs.strategies.GradientTracking,
+        "network": {"nodes": 3},
     }
-    getattr(gs.testing, law)(config)
+    for law in laws:
+        strategy = gs.strategies.LocalThenGossip if law == "degenerate" else gs.strategies.GradientTracking
+        getattr(gs.testing, law)(config | {"strategy": strategy}, **{"processes": (1, 2)} if law == "layout" else {})
 
 
 def test_probabilities_need_their_own_loss():

@@ -259,8 +259,10 @@ def test_shortened_round_is_no_disparity():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("eval_every", [{}, {"eval_every": 2}], ids=["auto", "placed"])
-@pytest.mark.parametrize(("shorter", "longer"), [(8, 14), (10, 12), (10, 14), (18, 70)])
+@pytest.mark.parametrize(
+    ("shorter", "longer", "eval_every"),
+    [(8, 14, {}), (10, 12, {"eval_every": 2}), (10, 14, {}), (18, 70, {"eval_every": 2})],
+)
 def test_longer_run_equals_one_that_had_its_length(shorter, longer, eval_every):
     train_rounds(steps=shorter, **eval_every)
     continued = train_rounds(steps=longer, resume=True, **eval_every)

@@ -42,7 +42,7 @@ def test_vae_reaches_the_bound_of_its_loop():
 def test_script_runs_on_a_gpu(name, gpu, request, monkeypatch):
     """Four nodes take a few steps."""
     if name == "mnist":
-        shorten_mnist(request.getfixturevalue("data_root"), 256, monkeypatch)
+        shorten_mnist(request.getfixturevalue("data_root"), 256, monkeypatch, test_count=32)
     train = gs.train
     monkeypatch.setattr(gs, "train", lambda *args, **options: train(*args, **options | {"epochs": 1}))
     (run,) = load_script(name, has_gpu=True)["decentralized"]().runs
@@ -52,10 +52,10 @@ def test_script_runs_on_a_gpu(name, gpu, request, monkeypatch):
 
 
 def test_mnist_trains_under_torchrun(data_root, monkeypatch):
-    shorten_mnist(data_root, 10_000, monkeypatch)
+    shorten_mnist(data_root, 6_000, monkeypatch, test_count=500)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     warm.run([*command, "--nproc_per_node=2", str(SCRIPTS / "mnist.py")], check=True, timeout=600)
     (run,) = gs.load("workflow/mnist").runs
-    assert run.summary["shard_sizes"] == [2_500] * 4
+    assert run.summary["shard_sizes"] == [1_500] * 4
     assert run.last["test_accuracy"] > 0.9

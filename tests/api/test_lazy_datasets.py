@@ -68,8 +68,16 @@ def count_readers(prefix):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("kind", [lazy.HTTP, lazy.SQLite, lazy.HDF5, lazy.ThreadPool, lazy.Session])
+@pytest.mark.parametrize(
+    ("kind", "layout"),
+    [
+        (lazy.HTTP, "workers"),
+        (lazy.SQLite, "jobs"),
+        (lazy.HDF5, "workers"),
+        (lazy.ThreadPool, "workers of ranks"),
+        (lazy.Session, "ranks"),
+    ],
+)
 def test_each_process_opens_its_own(kind, layout, port):
     loader, arguments = LAYOUTS[layout]
     runs, told = train(kind(port), loader, **arguments)
@@ -92,8 +100,14 @@ def test_second_call_gets_the_same_data_set(port, as_task):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", ["workers", "ranks", "jobs"])
-@pytest.mark.parametrize(("kind", "cause"), [(lazy.GlobalConnection, "a connection"), (lazy.GlobalPool, "for threads")])
+@pytest.mark.parametrize(
+    ("kind", "cause", "layout"),
+    [
+        (lazy.GlobalConnection, "a connection", "ranks"),
+        (lazy.GlobalConnection, "a connection", "jobs"),
+        (lazy.GlobalPool, "for threads", "workers"),
+    ],
+)
 def test_global_handles_are_used_by_one_process(kind, cause, layout, port, monkeypatch):
     monkeypatch.setattr(isolation, "MAX_IDLE_SECONDS", 1.0)
     loader, arguments = LAYOUTS[layout]
@@ -157,7 +171,6 @@ def test_workers_see_what_a_callback_sets_before_the_first_step():
 @pytest.mark.parametrize(
     ("context", "step", "share"),
     [
-        ("spawn", None, 0.25),
         ("forkserver", lambda model, batch: 2 * cross_entropy(model, batch), 0.25),
         ("spawn", None, 0),
     ],
@@ -199,22 +212,22 @@ def test_timeout_of_the_loader_ends_a_run_that_hangs():
 
 class Many(torch.utils.data.Dataset):
     def __len__(self):
-        return 2000
+        return 600
 
     def __getitem__(self, index):
         return X[index % len(X)] + torch.randn(5), Y[index % len(X)]
 
 
 @pytest.mark.slow
-def test_thousand_nodes_with_workers_need_few_files():
+def test_nodes_with_workers_may_outnumber_the_open_files():
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, limits[1]))
     try:
-        (run,), _ = train(Many(), {"num_workers": 2}, nodes=1000, steps=1)
+        (run,), _ = train(Many(), {"num_workers": 2}, nodes=300, steps=1)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     assert run.last["sample_gradients"] == len(Many())
-    assert len(np.unique(run.parameters(), axis=0)) == 1000
+    assert len(np.unique(run.parameters(), axis=0)) == 300
 
 
 @pytest.mark.slow

@@ -132,17 +132,16 @@ def train_plainly(model, arguments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize(
-    "script",
+    ("script", "processes"),
     [
-        method_of_the_callback,
-        attribute_of_the_callback,
-        variable_of_a_method,
-        settings_of_the_model,
-        teacher_of_two_functions,
-        assigned_variable,
-        tensor_and_generator,
+        (method_of_the_callback, 2),
+        (attribute_of_the_callback, 1),
+        (variable_of_a_method, 1),
+        (settings_of_the_model, 1),
+        (teacher_of_two_functions, 1),
+        (assigned_variable, 2),
+        (tensor_and_generator, 1),
     ],
 )
 def test_each_seed_equals_the_plain_loop(script, processes):

@@ -234,9 +234,11 @@ def test_strategy_without_apply_obeys_the_laws(strategy) -> None:
         "optimizers": [optimizer],
     }
     trainer = {"class": "gossipsim.trainers.SupervisedTrainer", "params": {"steps": 8, "batch_size": 2}}
-    config = {"name": "laws", "tasks": [task], "trainer": trainer, "network": {"nodes": 4}, "strategy": strategy}
-    assert "degenerate" not in testing.list_laws(config)
-    testing.check(config)
+    config = {"name": "laws", "tasks": [task], "trainer": trainer, "network": {"nodes": 3}, "strategy": strategy}
+    laws = testing.list_laws(config)
+    assert "degenerate" not in laws
+    for law in (laws | {"layout": partial(testing.layout, processes=(1, 2))}).values():
+        law(config)
 
 
 @pytest.mark.slow

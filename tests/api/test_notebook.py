@@ -71,43 +71,49 @@ results.to_pandas().to_csv(f"records_{os.environ.get('RANK', 'alone')}.csv", ind
 """
 
 
-def execute(notebook: Any, directory: Path, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """The outputs of all cells."""
-    nbclient = pytest.importorskip("nbclient")
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    nbclient.NotebookClient(notebook, timeout=300, resources={"metadata": {"path": str(directory)}}).execute()
-    return [output["data"] for cell in notebook.cells for output in cell.get("outputs", []) if "data" in output]
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("notebook")
+
+
+@pytest.fixture(scope="module")
+def cells(folder: Path) -> dict[str, list[Any]]:
+    """The cells of the example and of the script, after one kernel has run them in this order."""
+    nbclient, nbformat = pytest.importorskip("nbclient"), pytest.importorskip("nbformat")
+    notebook = nbformat.read(ROOT / "examples" / "from_python.ipynb", 4)
+    script = ["%reset -f\n%mkdir kernel\n%cd kernel", DEFINITIONS, CALL, SAVE]
+    notebook.cells += map(nbformat.v4.new_code_cell, ["plt.plot([1, 2, 3]);", *script])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(ROOT))
+        patch.delenv("MPLBACKEND", raising=False)
+        nbclient.NotebookClient(notebook, timeout=300, resources={"metadata": {"path": str(folder)}}).execute()
+    return {"example": notebook.cells[: -len(script)], "script": notebook.cells[-len(script) :]}
+
+
+def list_html(cells: list[Any]) -> list[str]:
+    return [output.get("data", {}).get("text/html", "") for cell in cells for output in cell.get("outputs", [])]
 
 
 @pytest.mark.slow
-def test_the_notebook_runs_in_a_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    nbformat = pytest.importorskip("nbformat")
-    monkeypatch.delenv("MPLBACKEND", raising=False)
-    notebook = nbformat.read(ROOT / "examples" / "from_python.ipynb", 4)
-    notebook.cells.append(nbformat.v4.new_code_cell("plt.plot([1, 2, 3]);"))
-    shown = execute(notebook, tmp_path, monkeypatch)
-    assert any("GradientTracking" in data.get("text/html", "") for data in shown)
-    plotting = [cell for cell in notebook.cells if cell.cell_type == "code" and ".plot(" in cell.source]
+def test_the_notebook_runs_in_a_kernel(cells: dict[str, list[Any]]) -> None:
+    assert any("GradientTracking" in html for html in list_html(cells["example"]))
+    plotting = [cell for cell in cells["example"] if cell.cell_type == "code" and ".plot(" in cell.source]
     pictures = [sum("image/png" in output.get("data", {}) for output in cell.outputs) for cell in plotting]
     assert pictures == [1, 1, 1, 1]
 
 
 @pytest.mark.slow
-def test_notebook_script_and_torchrun_have_the_same_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    nbformat = pytest.importorskip("nbformat")
-    places = {name: tmp_path / name for name in ("notebook", "script", "torchrun")}
-    for place in places.values():
-        place.mkdir()
-        (place / "train.py").write_text(DEFINITIONS + CALL + SAVE)
-    cells = [nbformat.v4.new_code_cell(text) for text in (DEFINITIONS, CALL, SAVE)]
-    shown = execute(nbformat.v4.new_notebook(cells=cells), places["notebook"], monkeypatch)
-    assert any(data.get("text/html", "").startswith('<progress value="1.000"') for data in shown)
-    torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc_per_node=4"]
+def test_notebook_script_and_torchrun_have_the_same_results(cells: dict[str, list[Any]], folder: Path) -> None:
+    assert any(html.startswith('<progress value="1.000"') for html in list_html(cells["script"]))
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc_per_node=2"]
     for name, launcher in (("script", []), ("torchrun", torchrun)):
+        (folder / name).mkdir()
+        (folder / name / "train.py").write_text(DEFINITIONS + CALL + SAVE)
         command = [sys.executable, *launcher, "train.py"]
-        warm.run(command, cwd=places[name], check=True, timeout=300, env=os.environ | {"MPLBACKEND": "agg"})
-    records = [pd.read_csv(path) for path in sorted(tmp_path.glob("*/records_*.csv"))]
-    assert len(records) == 6
+        environment = os.environ | {"MPLBACKEND": "agg", "PYTHONPATH": str(ROOT)}
+        warm.run(command, cwd=folder / name, check=True, timeout=300, env=environment)
+    records = [pd.read_csv(path) for path in sorted(folder.glob("*/records_*.csv"))]
+    assert len(records) == 4
     assert len(records[0]) == 2 * 2 * 3, "strategies x seeds x evaluations"
     for others in records[1:]:
         pd.testing.assert_frame_equal(records[0], others, check_exact=True)

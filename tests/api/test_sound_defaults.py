@@ -1,4 +1,4 @@
-"""With nothing but its name, each built-in strategy and optimizer trains the digits, or is refused with a remedy."""
+"""With nothing but its name, a built-in strategy or optimizer trains the digits, or is refused with a remedy."""
 
 import inspect
 import warnings
@@ -33,6 +33,11 @@ REMEDIES = {
 }
 
 
+OWN_DEFAULTS = {"ClippedGossip", "DiLoCo", "FedBuff", "GradientTracking", "LTADMM", "MoTEF", "OPAPC", "PowerSGD"}
+OWN_DEFAULTS |= {"QGDSGDm", "SCAFFOLD"}
+"""A strategy of each family that has rates of its own, or changes the default optimizer."""
+
+
 def list_names(kind):
     """The parts of gossipsim itself. Functions with names in lower case are helpers."""
     paths = {name: path for name, path in list_paths(kind).items() if path.startswith("gossipsim.")}
@@ -56,7 +61,7 @@ def check_part(name, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", list_names("strategy"))
+@pytest.mark.parametrize("name", [name for name in list_names("strategy") if name in OWN_DEFAULTS or name in REMEDIES])
 def test_strategy_trains_or_is_refused(name):
     check_part(name, strategy=name)
 

@@ -111,7 +111,7 @@ def test_every_argument_takes_all_its_forms(arguments: str, form: int, forms) ->
     """Each run tries the next form of several arguments. Logistic regression has an output for each class."""
     fixed = {"topology": "complete"} if "model" in arguments else {"model": "LogisticRegression"}
     chosen = {name: forms[name][form] for name in arguments.split() if form < len(forms[name])}
-    settings = fixed | {"steps": 6, "on_error": "raise"} | chosen
+    settings = fixed | {"steps": 6, "eval_every": None, "on_error": "raise"} | chosen
     unit = {"schedule_every": "epoch"} if "schedule" in chosen else {}
     weights = train(**settings, **unit).runs[0].parameters()
     # The forms above that equal the default cannot change the weights, and DiLoCo has no graph.
@@ -296,7 +296,7 @@ def test_laws_accept_python_objects() -> None:
         "name": "laws",
         "tasks": [{"task": task, "models": [model], "optimizers": [functools.partial(torch.optim.SGD, lr=0.1)]}],
         "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": {"steps": 3, "batch_size": 4}},
-        "network": {"nodes": 4, "topology": nx.cycle_graph(4)},
+        "network": {"nodes": 2, "topology": nx.path_graph(2)},
         "strategy": Slower(gamma=0.5),
     }
     gs.testing.check(config)

@@ -56,8 +56,7 @@ def test_metric_that_cannot_be_watched_is_refused(arguments, message):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("law", ["resume", "layout"])
-def test_laws_hold_with_a_plateau_and_patience(law):
+def test_laws_hold_with_a_plateau_and_patience():
     schedule = partial(ReduceLROnPlateau, patience=1, factor=0.8, threshold=0.05)
     task = {"class": "gossipsim.tasks.DatasetTask", "params": {"train": (X, Y), "val": VAL}}
     optimizer = {"class": "torch.optim.SGD", "params": {"lr": 0.5}, "schedule": schedule}
@@ -65,6 +64,7 @@ def test_laws_hold_with_a_plateau_and_patience(law):
         "name": "laws",
         "tasks": [{"task": task, "models": [normed], "optimizers": [optimizer]}],
         "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": {"steps": 30, "patience": 20}},
-        "network": {"nodes": 4},
+        "network": {"nodes": 3},
     }
-    getattr(gs.testing, law)(config)
+    gs.testing.resume(config)
+    gs.testing.layout(config, processes=(1, 2))

@@ -78,14 +78,13 @@ def compare(make_loader, **arguments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("step", [None, cross_entropy])
 @pytest.mark.parametrize(
-    "arguments",
+    ("arguments", "step"),
     [
-        {},
-        {"nodes": 3, "overrides": {"trainer.params.accumulate": 2}},
-        {"nodes": 4, "processes": 2},
-        {"nodes": 3, "strategy": gs.strategies.GTSARAH(3), "optimizer": torch.optim.SGD, "lr": 0.05},
+        ({}, None),
+        ({"nodes": 3, "overrides": {"trainer.params.accumulate": 2}}, cross_entropy),
+        ({"nodes": 4, "processes": 2}, None),
+        ({"nodes": 3, "strategy": gs.strategies.GTSARAH(3), "optimizer": torch.optim.SGD, "lr": 0.05}, cross_entropy),
     ],
 )
 def test_workers_change_no_bit(readers, step, arguments):
@@ -177,7 +176,7 @@ class GlobalNoise(Samples):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("chosen", [None, pytest.param("spawn", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("chosen", [None, "spawn"])
 def test_a_changed_global_reaches_the_batches(monkeypatch, recwarn, chosen):
     set_start_methods(monkeypatch, "forkserver", chosen)
     monkeypatch.setitem(globals(), "STRENGTH", 3.0)
@@ -196,16 +195,15 @@ class Noisy(torch.utils.data.Dataset):
     def __getitem__(self, index):
         return torch.randn(3), index % 2
 
-loader = torch.utils.data.DataLoader(Noisy(), 4, num_workers=1, multiprocessing_context="{method}")
+loader = torch.utils.data.DataLoader(Noisy(), 4, num_workers=1, multiprocessing_context="spawn")
 results = gs.train(torch.nn.Linear(3, 2), loader, nodes=1, steps=2, engine="loop")
 print("status:", results.runs[0].status)
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["spawn", "forkserver"])
-def test_a_script_without_a_guard_trains_once(method):
-    Path("study.py").write_text(UNGUARDED.format(method=method))
+def test_a_script_without_a_guard_trains_once():
+    Path("study.py").write_text(UNGUARDED)
     ended = subprocess.run([sys.executable, "study.py"], capture_output=True, text=True, timeout=300, check=False)
     assert ended.stdout.count("status: complete") == 1, ended.stderr
     assert "calls gossipsim outside `if __name__" in ended.stderr

@@ -24,6 +24,12 @@ EPOCHS = 4
 MIXING = {1: [[1.0]], 3: [[0.7, 0.3, 0.0], [0.3, 0.5, 0.2], [0.0, 0.2, 0.8]]}
 TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-10}
 
+SEEDS = [2, 6, 7, 9, 10, 14, 15, 20, 23, 25, 27, 29, 37, 41, 42, 46, 49, 61, 65, 73, 74, 75, 79, 81, 83, 88, 93, 103]
+SEEDS += [106, 112, 140, 149, 160, 179, 184, 185, 195]
+"""Together they have every model, loss, optimizer and other choice."""
+
+MANY_SEEDS = range(200)
+
 
 def data_arguments(choice, script):
     part = partial(script.loader, kind=choice.loader) if choice.loader else script.container
@@ -99,9 +105,21 @@ def compare_with_loop(choice, script, run):
     return run.timing[0]["engine"].partition(":")[0]
 
 
-@pytest.mark.slow
+def list_choices(seeds):
+    return {
+        (name, str(value)) for seed in seeds for name, value in vars(scripts.choose(seed)).items() if name != "seed"
+    }
+
+
+def test_few_seeds_have_every_choice():
+    assert list_choices(SEEDS) == list_choices(MANY_SEEDS)
+
+
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("seed", range(200))
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(seed, marks=pytest.mark.slow if seed in SEEDS else pytest.mark.release) for seed in MANY_SEEDS],
+)
 def test_train_equals_plain_pytorch(seed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     compare_any_engine(scripts.choose(seed))

@@ -44,9 +44,9 @@ def test_example_reduces_the_training_loss(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_strategy_obeys_the_laws(config: dict[str, Any]) -> None:
-    testing.layout(config, processes=(1, 3))
+    testing.layout(config, processes=(1, 2))
     testing.light_cone(config, node=2)
-    testing.traffic(config)
+    testing.traffic(config, processes=(1,))
     testing.mean_preservation(config)
 
 

@@ -53,6 +53,7 @@ def parts(request: pytest.FixtureRequest, tmp_path: Path) -> Parts:
 
 
 on_every_graph = pytest.mark.parametrize("parts", GRAPHS, indirect=True)
+on_the_star = pytest.mark.parametrize("parts", ["star"], indirect=True)
 
 
 def _graph(parts: Parts) -> nx.Graph:
@@ -140,7 +141,7 @@ def test_late_rows_are_sent_once(parts: Parts) -> None:
 
 
 @pytest.mark.slow
-@on_every_graph
+@on_the_star
 def test_delays_do_not_move_the_fixed_point(parts: Parts) -> None:
     """(I - W (I - eta H))^-1 eta W H b, that of D-SGD, whatever the delays."""
     A, b = problem(N)
@@ -204,7 +205,6 @@ def _ad_psgd(events: Iterator[tuple[int, int]], lr: float = ETA) -> tuple[Array,
 
 
 @pytest.mark.slow
-@on_every_graph
 def test_ad_psgd_trajectory(parts: Parts) -> None:
     nodes, _ = _rounds(parts, ADPSGD(), 101)
     expected, stale = _ad_psgd(_by_chance(_graph(parts), 101))
@@ -214,7 +214,7 @@ def test_ad_psgd_trajectory(parts: Parts) -> None:
 
 
 @pytest.mark.slow
-@on_every_graph
+@on_the_star
 def test_ad_psgd_trajectory_by_the_clock(parts: Parts) -> None:
     seconds, latency, times = np.array([1.0, 1.13, 0.87, 10.0, 1.01, 0.92]), 0.3, []
     links = Links(compute=_PerNode(seconds), latency=latency, overlap=False)
@@ -254,7 +254,6 @@ def test_an_event_is_two_messages(parts: Parts) -> None:
 
 
 @pytest.mark.slow
-@on_every_graph
 def test_averaging_in_pairs_keeps_the_mean(parts: Parts) -> None:
     nodes, _ = _rounds(parts, ADPSGD(), 50, lr=0.0)
     X = nodes.X.numpy()

@@ -190,15 +190,12 @@ def test_frank_wolfe_strategies_refuse_rules_that_need_the_objective():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(
-    ("strategy", "steps", "settings", "problem"),
+    ("strategy", "steps", "settings", "problem", "seed"),
     [
-        (PGEXTRA, 200, {"regularizer": regularizers.L1(WEIGHT)}, {"weight": WEIGHT}),
-        (PGEXTRA, 200, {"constraint": constraints.L1(RADIUS)}, {"radius": RADIUS}),
-        (NIDS, 200, {"regularizer": regularizers.L1(WEIGHT)}, {"weight": WEIGHT}),
-        (NIDS, 200, {"constraint": constraints.L1(RADIUS)}, {"radius": RADIUS}),
-        (OPAPC, 250, {}, {}),
+        (PGEXTRA, 200, {"constraint": constraints.L1(RADIUS)}, {"radius": RADIUS}, 0),
+        (NIDS, 200, {"regularizer": regularizers.L1(WEIGHT)}, {"weight": WEIGHT}, 2),
+        (OPAPC, 250, {}, {}, 1),
     ],
 )
 def test_exact_methods_reach_the_optimum_of_cvxpy(strategy, steps, settings, problem, seed):
@@ -208,9 +205,9 @@ def test_exact_methods_reach_the_optimum_of_cvxpy(strategy, steps, settings, pro
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(
-    ("strategy", "batch_size", "fraction"), [(DstoFW, 20, 1e-3), (FedFW, None, 0.05), (FedFW, 10, 0.05)]
+    ("strategy", "batch_size", "fraction", "seed"),
+    [(DstoFW, 20, 1e-3, 0), (FedFW, None, 0.05, 1), (FedFW, 10, 0.05, 2)],
 )
 def test_frank_wolfe_methods_approach_the_optimum_of_cvxpy(strategy, batch_size, fraction, seed):
     lasso = Lasso(seed)

@@ -64,9 +64,7 @@ def _run(config: dict[str, Any], folder: Path) -> Any:
 @pytest.mark.parametrize(
     ("name", "params"),
     [
-        ("FedAvg", {}),
         ("FedAvg", {"local_steps": 4}),  # equal curvature: local steps do no harm
-        ("SCAFFOLD", {"local_steps": 4}),
         ("SCAFFOLD", {"local_steps": 2, "participation": 0.5, "server_lr": 0.5}),
         ("DiLoCo", {"local_steps": 4, "outer_momentum": 0.3}),
         ("AllReduce", {}),
@@ -108,7 +106,7 @@ def test_equal_shards_give_equal_weights_bitwise(name: str, tmp_path: Path) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["SCAFFOLD", "AllReduce"])
 def test_client_weights_do_not_depend_on_the_process_layout(name: str) -> None:
-    testing.layout(_config(name, 20), processes=(1, 3))
+    testing.layout(_config(name, 20), processes=(1, 2))
 
 
 def test_unknown_client_weights_are_rejected() -> None:

@@ -48,8 +48,17 @@ def test_federated_trajectories_match_their_recursions(method: str, graph: str, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("steps", [7, 22, 62])
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize(
+    ("method", "steps"),
+    [
+        *((method, 62) for method in METHODS),
+        ("FedAvg, 4 steps of a half", 7),
+        ("DiLoCo, AdamW, graph", 22),
+        ("SCAFFOLD of a half", 7),
+        ("Scaffnew", 22),
+        ("random participation", 7),
+    ],
+)
 def test_trajectories_with_absent_nodes_match_their_recursions(method: str, steps: int, tmp_path: Path) -> None:
     """While they are, and long after they are back; a round is one step or several."""
     strategy, recursion = METHODS[method]
@@ -224,8 +233,8 @@ def test_random_participation_waits_only_for_awake_neighbors(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["FedAvg, 4 steps of a half", "SCAFFOLD of a half", "DiLoCo"])
-def test_the_server_is_the_same_on_every_process(method: str) -> None:
+@pytest.mark.parametrize(("method", "processes"), [("SCAFFOLD of a half", 4), ("DiLoCo", 2)])
+def test_the_server_is_the_same_on_every_process(method: str, processes: int) -> None:
     """Also where nodes come and go, and with a process that hosts nobody."""
     config = helpers.config(
         helpers.spec("gossipsim.tasks.QuadraticTask", dim=D, noise=0.1),
@@ -235,7 +244,7 @@ def test_the_server_is_the_same_on_every_process(method: str) -> None:
         network={"nodes": N, **with_absences()},
         strategy=METHODS[method][0],
     )
-    testing.layout(config, processes=(1, 4))
+    testing.layout(config, processes=(1, processes))
 
 
 @pytest.mark.slow

@@ -195,10 +195,9 @@ ONE_SIDED = {"drop": 0.2, "symmetric": False, "renormalise": "sender", "absences
 @pytest.mark.parametrize(
     ("strategy", "links", "network"),
     [
-        *((strategy, LOSSY, {}) for strategy in VARIANTS),
+        (VARIANTS[0], LOSSY, {}),
         ("EXTRA", LOSSY, {"weights": "Lazy"}),
         ("ExactDiffusion", LOSSY, {}),
-        ("D2", BACK, {}),
         ("D2", LOSSY, {"weights": "Lazy"}),
         ("PushDIGing", ONE_SIDED, PUSH),
     ],

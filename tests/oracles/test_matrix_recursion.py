@@ -15,6 +15,7 @@ import pytest
 
 import gossipsim
 from tests import helpers
+from tests.covering import cover_values
 from tests.oracles.quadratics import D, gradient, metropolis_hastings, problem, saved
 from tests.oracles.recursions import (
     BETA,
@@ -53,8 +54,7 @@ def _run(folder: Path, strategy: dict[str, Any], graph: str, steps: int, init: f
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("graph", ["ring", "star", pytest.param("path", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize(("method", "graph"), cover_values(METHODS, ["star", "path"]))
 def test_trajectories_match_the_matrix_recursions(method: str, graph: str, tmp_path: Path) -> None:
     strategy, recursion = METHODS[method]
     steps = 121  # not a multiple of the four local steps: the last round has one step
@@ -73,8 +73,9 @@ def _hessian_and_target() -> tuple[Array, Array]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("graph", ["ring", "star"])
-@pytest.mark.parametrize("method", ["ATC", "DGD", "CTA", "DmSGD", "DecentLaM", "QG-DSGDm"])
+@pytest.mark.parametrize(
+    ("method", "graph"), cover_values(["ATC", "DGD", "CTA", "DmSGD", "DecentLaM", "QG-DSGDm"], ["ring", "star"])
+)
 def test_d_sgd_stops_at_its_biased_fixed_point(method: str, graph: str, tmp_path: Path) -> None:
     """D-SGD in its three orders stops where ALGORITHMS says, away from the optimum."""
     H, Hb = _hessian_and_target()
@@ -101,8 +102,7 @@ EXACT = ["diging", "semi", "atc", "all-reduce", "EXTRA", "exact diffusion", "D2"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("graph", ["ring", "star"])
-@pytest.mark.parametrize("variant", EXACT)
+@pytest.mark.parametrize(("variant", "graph"), cover_values(EXACT, ["ring", "star"]))
 def test_exact_methods_reach_the_optimum(variant: str, graph: str, tmp_path: Path) -> None:
     A, b = problem(N)
     optimum = np.linalg.solve(np.einsum("nmd,nme->de", A, A), np.einsum("nmd,nm->d", A, b))

@@ -187,17 +187,21 @@ def test_decentralized_refuses_a_pattern_without_a_match():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "document",
+    ("document", "laws"),
     [
-        digits("GradientTracking"),
-        digits("SCAFFOLD", local_steps=2, participation=0.7),
-        digits("DiLoCo", local_steps=2, outer_optimizer=spec("torch.optim.Adam", lr=0.01)),
-        digits("CHOCO", compressor=spec("gossipsim.compression.TopK", fraction=0.5), gamma=0.3),
+        (digits("GradientTracking"), ["layout", "own_loop"]),
+        (digits("SCAFFOLD", local_steps=2, participation=0.7), ["layout"]),
+        (digits("DiLoCo", local_steps=2, outer_optimizer=spec("torch.optim.Adam", lr=0.01)), []),
+        (digits("CHOCO", compressor=spec("gossipsim.compression.TopK", fraction=0.5), gamma=0.3), []),
     ],
-    ids=lambda document: document["strategy"]["class"].rpartition(".")[2],
+    ids=["GradientTracking", "SCAFFOLD", "DiLoCo", "CHOCO"],
 )
-def test_laws_hold(document):
-    testing.layout(document, processes=(1, 2))
+def test_laws_hold(document, laws):
+    """`laws` are those with several processes."""
     testing.traffic(document, processes=(1,))
-    for law in (testing.degenerate, testing.resume, testing.own_loop):
-        law(document)
+    testing.degenerate(document)
+    testing.resume(document)
+    if "layout" in laws:
+        testing.layout(document, processes=(1, 2))
+    if "own_loop" in laws:
+        testing.own_loop(document)

@@ -16,22 +16,9 @@ from tests.oracles.quadratics import D, problem, saved
 LEAVING = {"absences": [{"nodes": [0, 3], "leave": 1}]}
 REMAINING = [1, 2, 4]
 CHURN = {"churn": {"leave": 0.9, "back": 0.1}}
-NEED_RELIABLE_LINKS = (
-    "CECA",
-    "CHOCO",
-    "FedFW",
-    "MoTEF",
-    "OPAPC",
-    "PowerSGD",
-    "RelaySGD",
-    "StreamingDiLoCo",
-    "Teleportation",
-)
-TOLERANT = {
-    name: spec
-    for name, spec in (subjects.STRATEGIES | subjects.OWN_STEPS).items()
-    if not any(refused in str(spec) for refused in NEED_RELIABLE_LINKS)
-}
+FAMILIES = ["GT-atc", "AllReduce", "push-sum", "DiLoCo, growing rounds", "K-GT", "stale gossip", "AD-PSGD"]
+FAMILIES += ["RobustGossip", "LocalOnly", "FedBuff", "DstoFW"]
+"""A strategy of each family that tolerates absences, beside those of `METHODS`."""
 
 
 @pytest.fixture
@@ -74,10 +61,10 @@ def test_reported_model_equals_a_plain_loop(train, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", TOLERANT)
-def test_every_strategy_reports_its_remaining_nodes(train, name):
+@pytest.mark.parametrize("name", FAMILIES)
+def test_strategy_reports_its_remaining_nodes(train, name):
     optimizer = subjects.choose_optimizer(name) if name in subjects.OWN_STEPS else None
-    results = train(TOLERANT[name], LEAVING, optimizer, steps=60)
+    results = train((subjects.STRATEGIES | subjects.OWN_STEPS)[name], LEAVING, optimizer, steps=60)
     x = results.runs[0].parameters()[REMAINING].mean(0)
     if name != "LocalOnly":  # unrelated models have no average to load
         assert_model(results.model(), x)
@@ -147,5 +134,5 @@ def test_buffers_and_merge_leave_out_absent_nodes(tmp_path, monkeypatch):
 def test_layout_and_resume_hold(strategy):
     config = subjects.experiment(nodes=N, steps=8, ema=0.5, merge=True) | {"strategy": strategy}
     config["network"]["links"] = helpers.spec("gossipsim.network.Links", churn={"leave": 0.3, "back": 0.5}, **LEAVING)
-    testing.layout(config)
+    testing.layout(config, processes=(1, 2))
     testing.resume(config)

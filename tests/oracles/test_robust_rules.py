@@ -112,7 +112,7 @@ def test_label_flip_equals_training_on_flipped_labels(strategy: str) -> None:
 def test_attacked_server_obeys_the_layout_and_resume_laws(network: dict[str, Any]) -> None:
     strategy = method("FedAvg", participation=0.75, rule="geometric_median", nnm=True)
     experiment = small(strategy, byzantine={"nodes": BAD, "attack": "noise"}, **network)
-    testing.layout(experiment, (1, 3))
+    testing.layout(experiment, (1, 2))
     assert testing.resume(experiment) > 0
 
 

@@ -186,7 +186,7 @@ def test_metrics_and_the_mean_model_cover_honest_nodes() -> None:
     ],
 )
 def test_schedules_and_attacks_obey_the_layout_and_resume_laws(experiment: dict[str, Any]) -> None:
-    testing.layout(experiment, (1, 3))
+    testing.layout(experiment, (1, 2))
     assert testing.resume(experiment) > 0
 
 

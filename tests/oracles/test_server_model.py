@@ -73,7 +73,7 @@ def run_ditto(steps, shared=15):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("personal", "processes"),
-    [(None, 1), ("bias", 1), *(pytest.param(name, 2, marks=pytest.mark.slow) for name in (None, "bias"))],
+    [(None, 1), ("bias", 1), ("bias", 2)],
 )
 def test_metrics_and_models_are_those_of_the_server_and_of_the_nodes(personal, processes):
     options = {"steps": 4, "eval_every": 1, "personal": personal, "processes": processes}
@@ -173,5 +173,5 @@ def test_a_merge_is_refused():
 @pytest.mark.slow
 def test_laws_of_layout_and_resume():
     config = experiment(nodes=3, keep_best=True, engine="loop") | {"strategy": f"{__name__}.Ditto"}
-    testing.layout(config, processes=(1, 3))
+    testing.layout(config, processes=(1, 2))
     assert testing.resume(config, after=4, hosted=[(2, "loop"), (1, "loop"), (3, "loop")]) >= 3

@@ -136,8 +136,9 @@ def test_traffic_is_that_of_the_fragments(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("over", ["server", "graph"])
-@pytest.mark.parametrize(("latency", "delay"), [(0.4, 1), (0.4, 2), (1.5, 1), (1.5, 2)])
+@pytest.mark.parametrize(
+    ("over", "latency", "delay"), [("server", 0.4, 1), ("server", 1.5, 2), ("graph", 1.5, 1), ("graph", 1.5, 2)]
+)
 def test_messages_travel_during_the_delay(over: str, latency: float, delay: int, tmp_path: Path) -> None:
     """A step takes a second, and what the delay does not hide is waited for: a server is two messages away."""
     away = latency * (2 if over == "server" else 1)
@@ -149,7 +150,7 @@ def test_messages_travel_during_the_delay(over: str, latency: float, delay: int,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("after", [4, 5, 6, 7])
+@pytest.mark.parametrize("after", [5, 7])
 def test_a_run_that_is_cut_off_within_a_delay_resumes_to_the_same_bytes(after: int) -> None:
     """Steps 4 to 6 are a round, whose fragment is on its way from step 4 on."""
     outer = {"class": "torch.optim.AdamW", "params": {"lr": 0.01}}

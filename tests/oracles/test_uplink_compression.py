@@ -85,13 +85,14 @@ def test_compressed_scaffold_reaches_the_optimum(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", ["AllReduce ring", "DiLoCo", "SCAFFOLD"])
 def test_compressed_uplink_obeys_the_laws(case):
     config = experiment("MLP, stochastic Frank-Wolfe", nodes=4)
     config["strategy"] = spec(case.split()[0], **CASES[case][0], error_feedback=True)
     config["network"]["compression"] = helpers.spec("gossipsim.compression.RandK", fraction=0.3)
-    for law in (testing.traffic, testing.resume, testing.degenerate):
-        law(config)
+    testing.traffic(config, processes=(1, 2))
+    testing.resume(config)
+    testing.degenerate(config)
 
 
 def test_error_feedback_without_compression_warns(tmp_path):

@@ -13,8 +13,6 @@ import torch
 import gossipsim as gs
 from tests.pretrained.hub import DISTILGPT2, MINILM, RESNET18, T5_SMALL, download_or_skip
 
-pytestmark = pytest.mark.slow
-
 TEXTS = ["a small bird", "a tall tree", "the old dog", "a red rose"]
 LABELED = [{"text": text, "label": ["animal", "plant"][k % 2]} for k, text in enumerate(TEXTS)]
 
@@ -39,9 +37,14 @@ def train_and_export(name: str, data: Any, **options: Any) -> Any:
 @pytest.mark.parametrize(
     ("name", "head", "data"),
     [
-        (MINILM, "SequenceClassification", LABELED),
-        (DISTILGPT2, "CausalLM", TEXTS),
-        (T5_SMALL, "Seq2SeqLM", [{"prompt": sample["text"], "completion": sample["label"]} for sample in LABELED]),
+        pytest.param(MINILM, "SequenceClassification", LABELED, marks=pytest.mark.slow),
+        pytest.param(DISTILGPT2, "CausalLM", TEXTS, marks=pytest.mark.release),
+        pytest.param(
+            T5_SMALL,
+            "Seq2SeqLM",
+            [{"prompt": sample["text"], "completion": sample["label"]} for sample in LABELED],
+            marks=pytest.mark.release,
+        ),
     ],
     ids=["MiniLM", "distilgpt2", "t5-small"],
 )
@@ -62,6 +65,7 @@ def test_export_of_transformers_has_the_same_outputs(name: str, head: str, data:
             torch.testing.assert_close(model(**batch).logits, expected, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.slow
 def test_export_of_timm_has_the_same_outputs() -> None:
     import peft
     import timm

@@ -1,4 +1,7 @@
-"""Real pretrained models: reported losses equal the library's own, and one node equals a plain loop."""
+"""Real pretrained models: reported losses equal the library's own, and one node equals a plain loop.
+
+The large models have a tiny version with random weights and the real tokenizer.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,12 @@ from torch import Tensor, nn
 
 import gossipsim as gs
 from tests.pretrained.hub import DISTILGPT2, MINILM, RESNET18, T5_SMALL, download_or_skip
-
-pytestmark = pytest.mark.slow
+from tests.pretrained.tiny_models import build_gpt, build_t5
 
 TEXTS = ["The cat sleeps.", "Prices rose sharply in the third quarter.", "A dog barks at night.", "Stocks fell."]
 ANSWERS = ["Die Katze schläft.", "Die Preise stiegen.", "Ein Hund bellt in der Nacht.", "Aktien."]
 STEPS, RATE = 2, 0.01
+SIZES = [pytest.param("tiny", marks=pytest.mark.slow), pytest.param("real", marks=pytest.mark.release)]
 
 
 @pytest.fixture(autouse=True)
@@ -53,6 +56,7 @@ def mask_padding(encoded: Any) -> Tensor:
     return labels
 
 
+@pytest.mark.slow
 def test_minilm_classifies_texts() -> None:
     import transformers
 
@@ -65,29 +69,39 @@ def test_minilm_classifies_texts() -> None:
     compare_with_plain_loop(model, "bias", data, lambda m: m(**batch).loss, tokenizer=tokenizer)
 
 
-def test_distilgpt2_learns_texts() -> None:
+@pytest.mark.parametrize("size", SIZES)
+def test_distilgpt2_learns_texts(size: str) -> None:
     import transformers
 
-    name = download_or_skip(DISTILGPT2)
-    model = transformers.AutoModelForCausalLM.from_pretrained(name, attn_pdrop=0.0, embd_pdrop=0.0, resid_pdrop=0.0)
+    name = download_or_skip(DISTILGPT2, weights=size == "real")
     tokenizer = transformers.AutoTokenizer.from_pretrained(name, pad_token="<|endoftext|>")
+    no_dropout = {"attn_pdrop": 0.0, "embd_pdrop": 0.0, "resid_pdrop": 0.0}
+    if size == "real":
+        model, trained = transformers.AutoModelForCausalLM.from_pretrained(name, **no_dropout), "h.5.attn"
+    else:
+        model, trained = build_gpt(vocab_size=len(tokenizer), **no_dropout), "h.0.attn"
     batch = tokenizer([text + tokenizer.eos_token for text in TEXTS], padding=True, return_tensors="pt")
     labels = mask_padding(batch)
-    compare_with_plain_loop(model, "h.5.attn", TEXTS, lambda m: m(**batch, labels=labels).loss, tokenizer=name)
+    compare_with_plain_loop(model, trained, TEXTS, lambda m: m(**batch, labels=labels).loss, tokenizer=name)
 
 
-def test_t5_learns_completions() -> None:
+@pytest.mark.parametrize("size", SIZES)
+def test_t5_learns_completions(size: str) -> None:
     import transformers
 
-    name = download_or_skip(T5_SMALL)
-    model = transformers.AutoModelForSeq2SeqLM.from_pretrained(name, dropout_rate=0.0)
+    name = download_or_skip(T5_SMALL, weights=size == "real")
     tokenizer = transformers.AutoTokenizer.from_pretrained(name)
+    if size == "real":
+        model = transformers.AutoModelForSeq2SeqLM.from_pretrained(name, dropout_rate=0.0)
+    else:
+        model = build_t5(vocab_size=len(tokenizer), dropout_rate=0.0)
     batch = tokenizer(TEXTS, padding=True, return_tensors="pt")
     labels = mask_padding(tokenizer(text_target=ANSWERS, padding=True, return_tensors="pt"))
     data = {"prompt": TEXTS, "completion": ANSWERS}
     compare_with_plain_loop(model, "layer_norm", data, lambda m: m(**batch, labels=labels).loss, tokenizer=name)
 
 
+@pytest.mark.slow
 def test_resnet18_classifies_images() -> None:
     timm = pytest.importorskip("timm")
     torch.manual_seed(0)

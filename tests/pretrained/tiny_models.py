@@ -52,12 +52,12 @@ def build_gpt(head: str = "LMHeadModel", **settings: Any) -> Any:
     return getattr(transformers, f"GPT2{head}")(transformers.GPT2Config(**sizes | usual | settings))
 
 
-def build_t5() -> Any:
+def build_t5(**settings: Any) -> Any:
     import transformers
 
     torch.manual_seed(0)
     sizes = {"d_model": 8, "d_kv": 4, "d_ff": 8, "num_layers": 1, "num_heads": 1}
-    config = transformers.T5Config(vocab_size=len(VOCABULARY), decoder_start_token_id=0, **sizes)
+    config = transformers.T5Config(decoder_start_token_id=0, **sizes | {"vocab_size": len(VOCABULARY)} | settings)
     return transformers.T5ForConditionalGeneration(config)
 
 

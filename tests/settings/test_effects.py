@@ -1,10 +1,14 @@
-"""Every argument of `train` and `minimize` acts with every strategy, or a message names it.
+"""Every argument of `train` and `minimize` acts, or a message names it.
 
 A case changes one argument of a tiny call. The result differs, or the call is refused or warned with that argument's
 name. The arguments come from the signatures, so a new one must get a value below or be declared neutral.
+
+Plain gossip gets every argument. A strategy of each kind gets all those that reach the strategy, and every other
+strategy gets one of them.
 """
 
 import inspect
+import itertools
 import re
 from functools import cache, partial
 
@@ -15,6 +19,7 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.testing.verification.theory import list_builtin_strategies
+from tests.covering import cover_values
 from tests.examples.papers import METHODS as PAPERS
 from tests.settings.calls import (
     BATCH,
@@ -215,13 +220,37 @@ def run_base(function, strategy, folder):
     )
 
 
-CASES = [
-    pytest.param(function, strategy, argument, id=f"{function.__name__}-{strategy}-{argument}")
-    for function, changes in CHANGES.items()
-    for strategy in STRATEGIES
-    for argument in changes
-    if not (function is gs.minimize and strategy.startswith("HyperGradientPush"))  # it needs a validation set
-]
+FOR_STRATEGIES = {
+    gs.train: ["compression", "byzantine", "lr", "mixing", "privacy", "schedule", "topology", "personal", "links"],
+    gs.minimize: ["compression", "constraint", "regularizer", "step_size", "lr", "optimizer"],
+}
+"""The arguments that a strategy could overlook."""
+
+KINDS = {
+    gs.train: ["FedAvg", "ADPSGD", "CHOCO"],
+    gs.minimize: ["DstoFW", "NIDS", "NGC without claims"],
+}
+
+
+def list_cases():
+    cases = [(function, "LocalThenGossip", argument) for function, changes in CHANGES.items() for argument in changes]
+    for function, strategies in KINDS.items():
+        cases += itertools.product([function], strategies, FOR_STRATEGIES[function])
+    cases += [(gs.train, "LocalOnly", "budget"), (gs.train, "HyperGradientPush", "compression")]  # it needs `val`
+    tried = {strategy for _, strategy, _ in cases}
+    others = [name for name in STRATEGIES if name not in tried and not name.endswith("without claims")]
+    arguments = [(function, argument) for function, names in FOR_STRATEGIES.items() for argument in names]
+    cases += [(function, strategy, argument) for strategy, (function, argument) in cover_values(others, arguments)]
+    cases += [
+        (gs.train, f"{name} without claims", argument)
+        for name, argument in [
+            ("DMFW", "lr"),
+            ("FedDyn", "topology"),
+            ("EpidemicLearning", "mixing"),
+            ("DisPFL", "byzantine"),
+        ]
+    ]
+    return [pytest.param(*case, id=f"{case[0].__name__}-{case[1]}-{case[2]}") for case in cases]
 
 
 @pytest.fixture(scope="module")
@@ -230,7 +259,7 @@ def folder(tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("function", "strategy", "argument"), CASES)
+@pytest.mark.parametrize(("function", "strategy", "argument"), list_cases())
 def test_argument_acts_or_is_named(function, strategy, argument, folder, monkeypatch, request, capsys):
     monkeypatch.chdir(folder)
     base = run_base(function, strategy, folder)

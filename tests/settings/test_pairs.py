@@ -1,8 +1,10 @@
-"""Any two options of `train` and `minimize` hold together, or a refusal names one of them.
+"""Two options of `train` and `minimize` hold together, or a refusal names one of them.
 
-Few calls cover all pairs, since each has many options. A call that runs is checked without a reference: its metrics,
-its work, and that it resumes to the same bits. If a call is refused, the options that the refusal names are tried in
-calls of their own, and the others without them.
+Few calls cover the pairs, since each has many options. A strategy meets every switch, but only some of the optimizers,
+graphs, compressors, links and attacks.
+
+A call that runs is checked without a reference: its metrics, its work, and that it resumes to the same bits. If a call
+is refused, the options that the refusal names are tried in calls of their own, and the others without them.
 """
 
 import io
@@ -89,16 +91,22 @@ def is_expressible(options):
     return not options.keys() & SERVER_OPTIONS or options.get("strategy") in SERVERS
 
 
+def is_required(pair):
+    """Whether some call must have this pair."""
+    options = dict(pair)
+    return "strategy" not in options or ("on" in options.values() and is_expressible(options))
+
+
 def list_pairs(options):
     return set(itertools.combinations(sorted(options.items()), 2))
 
 
 def cover_pairs(factors):
-    """Calls that have each pair at least once. Each starts with an open pair, and adds the levels that close most."""
+    """Calls that have each required pair. Each starts with an open pair, and adds the levels that close most."""
     rng = random.Random(0)
     items = [(factor, level) for factor, levels in factors.items() for level in levels]
     pairs = [(a, b) for a, b in itertools.combinations(sorted(items), 2) if a[0] != b[0]]
-    open_pairs = {pair for pair in pairs if "strategy" not in dict(pair) or is_expressible(dict(pair))}
+    open_pairs = set(filter(is_required, pairs))
     while open_pairs:
         options = dict(rng.choice(sorted(open_pairs)))
         if not is_expressible(options):
