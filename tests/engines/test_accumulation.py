@@ -17,6 +17,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.spec.config import plan
 from gossipsim.tasks.classification import Classification
 from gossipsim.world import World
+from tests.covering import cover_values
 from tests.helpers import SGD, config, spec
 
 WEIGHTS = torch.tensor([0.1, 1.0, 5.0], dtype=torch.float64)
@@ -99,17 +100,19 @@ def _after(experiment: dict[str, Any], accumulate: int) -> tuple[Tensor, Tensor]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("accumulate", [2, 3, 9])
 @pytest.mark.parametrize(
-    "experiment",
-    [
-        _config(spec(f"{__name__}.Labelled")),
-        _config(spec(f"{__name__}.Ours")),
-        _config(spec(f"{__name__}.Ours", ignored=False)),
-        *(_config(spec(f"{__name__}.Labelled", loss=loss, ignored=False)) for loss in LOSSES),
-        _config(spec(f"{__name__}.Labelled", loss="weights"), f"{__name__}.Named"),
-        _config(spec(f"{__name__}.Labelled"), optimizer=LBFGS),
-    ],
+    ("experiment", "accumulate"),
+    cover_values(
+        [
+            _config(spec(f"{__name__}.Labelled")),
+            _config(spec(f"{__name__}.Ours")),
+            _config(spec(f"{__name__}.Ours", ignored=False)),
+            *(_config(spec(f"{__name__}.Labelled", loss=loss, ignored=False)) for loss in LOSSES),
+            _config(spec(f"{__name__}.Labelled", loss="weights"), f"{__name__}.Named"),
+            _config(spec(f"{__name__}.Labelled"), optimizer=LBFGS),
+        ],
+        [9, 2, 3],
+    ),
     ids=["ignored", "ignored, ours", "ours", *LOSSES, "outputs by name", "closure"],
 )
 def test_micro_batches_give_the_gradient_of_the_batch(experiment: dict[str, Any], accumulate: int) -> None:

@@ -27,6 +27,7 @@ from gossipsim.tasks import QuadraticTask
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.linear_problem import Name
 from gossipsim.world import World
+from tests.covering import cover_values
 
 VECTOR = "gossipsim.models.Vector"
 LINEAR = "gossipsim.models.LogisticRegression"
@@ -130,8 +131,7 @@ def _table(loss: str, kind: str = "Table") -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
-@pytest.mark.parametrize("batch_size", [1, 7, None])
+@pytest.mark.parametrize(("batch_size", "dtype"), [(1, "float64"), (7, "float32"), (None, "float64")])
 @pytest.mark.parametrize(
     "problem",
     [
@@ -161,8 +161,9 @@ def test_closed_form_gradients_equal_autograd(problem: tuple[Any, Any], batch_si
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", [SGD, MOMENTUM, PROJECTED, "torch.optim.Adam"])
-@pytest.mark.parametrize("task", [NOISY, LOGISTIC])
+@pytest.mark.parametrize(
+    ("task", "optimizer"), cover_values([NOISY, LOGISTIC], [SGD, MOMENTUM, PROJECTED, "torch.optim.Adam"])
+)
 def test_closed_run_equals_the_loop(task: Any, optimizer: Any, tmp_path: Path) -> None:
     """Samples, their order, noise, regulariser, state of the optimizer and feasible sets are the same."""
     config, rows = _config(task, optimizer=optimizer), {}

@@ -22,6 +22,7 @@ from gossipsim.experiments.builder.preflight import preflight
 from gossipsim.spec.config import ConfigError, plan
 from gossipsim.tasks.closed_form import ClosedForm
 from tests import helpers
+from tests.covering import cover_values
 from tests.engines.layers import LAYERS, build_nodes, compare_gradients
 
 MODULE = "tests.engines.test_fast"
@@ -96,11 +97,13 @@ def _parameters(config: dict[str, Any], folder: Path) -> np.ndarray[Any, Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "model",
-    ["gossipsim.models.MLP", RESNET, "gossipsim.models.CNN", f"{MODULE}.LeNet", f"{MODULE}.layers"],
+    ("model", "strategy"),
+    cover_values(
+        ["gossipsim.models.MLP", RESNET, "gossipsim.models.CNN", f"{MODULE}.LeNet", f"{MODULE}.layers"],
+        ["GradientTracking", "LocalThenGossip"],
+    ),
     ids=["MLP", "ResNet", "CNN", "own module", "Sequential"],
 )
-@pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking"])
 def test_runs_equal_those_of_the_loop(model: Any, strategy: str, tmp_path: Path) -> None:
     config = _config(model, dtype="float64") | {"strategy": f"gossipsim.strategies.{strategy}"}
     fast = _parameters(config, tmp_path / "fast")
@@ -112,8 +115,7 @@ def test_runs_equal_those_of_the_loop(model: Any, strategy: str, tmp_path: Path)
 @pytest.mark.parametrize(
     ("model", "optimizer"),
     [
-        ("gossipsim.models.MLP", SGD),
-        (DROPOUT, "torch.optim.Adam"),
+        ("gossipsim.models.MLP", "torch.optim.Adam"),
         (DROPOUT, SGD | {"clip_grad_norm": 1}),
         (RESNET, SGD),
     ],

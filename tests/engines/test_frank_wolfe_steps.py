@@ -58,7 +58,7 @@ def test_given_gradients_move_a_row_like_an_optimizer_of_its_own(constraint, opt
 @pytest.mark.slow
 @each_set
 @each_option
-@pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.float64, marks=pytest.mark.slow)], ids=str)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
 def test_local_steps_leave_the_same_rows_and_states(constraint, options, dtype, monkeypatch):
     compiled = build_nodes(constraint, options, dtype)
     plain = build_plain_nodes(monkeypatch, constraint, options, dtype)

@@ -243,8 +243,23 @@ def train_one_step(tutorial, engine):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", TUTORIALS)
 @pytest.mark.filterwarnings("ignore:Using a target size", "ignore:Implicit dimension choice")
+@pytest.mark.parametrize(
+    "name",
+    [
+        "MNIST example",
+        "softmax before cross-entropy",
+        "pixels",
+        "basic block",
+        "BatchNorm1d",
+        "diabetes",
+        "logits",
+        "summed squares",
+        "class weights",
+        "logistic regression",
+        "linear regression",
+    ],
+)
 def test_a_run_of_a_tutorial_has_the_step_and_the_losses_of_the_loop(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (run, gradient), (loop, expected) = (train_one_step(TUTORIALS[name], engine) for engine in ("auto", "loop"))

@@ -374,8 +374,9 @@ def late_noise():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("after", [1, 6])
-@pytest.mark.parametrize(("model", "augment"), [("pooled", f"{__name__}.RareCrop"), ("late_noise", None)])
+@pytest.mark.parametrize(
+    ("model", "augment", "after"), [("pooled", f"{__name__}.RareCrop", 6), ("late_noise", None, 1)]
+)
 def test_layout_and_resume_hold_across_a_switch(model, augment, after):
     trainer = {"steps": 8, "batch_size": 8, "eval_every": 4, "log_every": 1, "augment": augment and [augment]}
     optimizer = helpers.spec("torch.optim.Adam", lr=0.01)

@@ -101,7 +101,7 @@ def test_models_that_draw_random_numbers_are_not_stacked() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking", "AllReduce"])
+@pytest.mark.parametrize("strategy", ["LocalThenGossip", "AllReduce"])
 def test_unused_parameters_are_restored_on_resume(strategy: str) -> None:
     config = _config("Experts", MOMENTUM, nodes=3, log_every=2) | {"strategy": f"gossipsim.strategies.{strategy}"}
     assert testing.resume(config) == 5

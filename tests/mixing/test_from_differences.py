@@ -110,14 +110,20 @@ def test_only_frank_wolfe_in_float32_averages_from_differences(optimizer, dtype,
     ("strategy", "params"),
     [("DeFW", {"exchanges": 2}), ("DIGing", {}), ("DstoFW", {}), ("KGT", {"local_steps": 2}), ("LocalAndGossip", {})],
 )
-@pytest.mark.parametrize("law", [testing.layout, testing.resume, testing.traffic])
+@pytest.mark.parametrize(
+    "law",
+    [partial(testing.layout, processes=(1, 2)), testing.resume, testing.traffic],
+    ids=["layout", "resume", "traffic"],
+)
 def test_laws_hold(law, strategy, params):
     law(configure(strategy, **params))
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize(
+    "steps", [pytest.param(2000, marks=pytest.mark.slow), pytest.param(20_000, marks=pytest.mark.release)]
+)
 @pytest.mark.parametrize(("topology", "nodes"), [("ring", 8), ("complete", 7)])
-def test_long_run_stays_in_its_ball(topology, nodes, tmp_path, monkeypatch):
+def test_long_run_stays_in_its_ball(topology, nodes, steps, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     results = gs.train(
         gs.models.Vector,
@@ -127,9 +133,9 @@ def test_long_run_stays_in_its_ball(topology, nodes, tmp_path, monkeypatch):
         strategy="DeFW",
         optimizer=partial(gs.optim.FrankWolfe, constraint=L1(5.0)),
         batch_size=None,
-        steps=20_000,
-        eval_every=20_000,
-        overrides={"trainer.params.log_every": 20_000},
+        steps=steps,
+        eval_every=steps,
+        overrides={"trainer.params.log_every": steps},
     )
     norms = np.abs(results.runs[0].parameters().astype(np.float64)).sum(-1)
     assert norms.max() == pytest.approx(5.0, rel=5e-6)

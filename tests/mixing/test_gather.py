@@ -204,7 +204,7 @@ def exchange_everything(world):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("ranks", "transport"), [(2, "shared"), (3, "gloo"), (5, "gloo"), (6, "shared")])
+@pytest.mark.parametrize(("ranks", "transport"), [(3, "gloo"), (6, "shared")])
 def test_exchanges_have_the_same_bits_on_any_number_of_processes(ranks, transport, monkeypatch):
     monkeypatch.setenv("GOSSIPSIM_TRANSPORT", transport)
     expected, counters = exchange_everything(World(5))

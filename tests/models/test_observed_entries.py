@@ -93,8 +93,13 @@ def make_ratings(first_id):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first_id", [1, 10**12])
-@pytest.mark.parametrize("form", ["file", "file with a loss", "files", "frame", "frames", "floats", "module"])
+@pytest.mark.parametrize(
+    ("form", "first_id"),
+    [
+        ("file", 1),
+        *((form, 10**12) for form in ("file", "file with a loss", "files", "frame", "frames", "floats", "module")),
+    ],
+)
 def test_ratings_are_exact_quantities_in_every_form(form, first_id):
     table = make_ratings(first_id)
     table.to_csv("ratings.csv", index=False)

@@ -128,7 +128,7 @@ def test_ceca_strategy_matches_its_recursion(nodes: int, ports: int, tmp_path: A
 
 @pytest.mark.slow
 def test_ceca_obeys_the_laws(tmp_path: Any) -> None:
-    testing.layout(config(tmp_path, steps=5, nodes=5))
+    testing.layout(config(tmp_path, steps=5, nodes=5), processes=(1, 3))
     testing.mean_preservation(config(tmp_path))
     testing.traffic(config(tmp_path, nodes=5))
     testing.light_cone(config(tmp_path))

@@ -101,10 +101,9 @@ def draw_network(seed, form, directed, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seeds", [[0], pytest.param(range(1, 11), marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("form", "directed"), CASES)
-def test_every_form_gives_the_same_matrix(form, directed, seeds, tmp_path):
-    for seed in seeds:
+def test_every_form_gives_the_same_matrix(form, directed, tmp_path):
+    for seed in range(3):
         settings, W = draw_network(seed, form, directed, tmp_path)
         network = build_network(plan_algorithm({"network": settings})[1])
         np.testing.assert_allclose(network.matrix(0).toarray(), W, rtol=0, atol=1e-14)

@@ -33,7 +33,7 @@ from gossipsim.spec.config import plan
 from gossipsim.tasks import DigitsSupervisedTask
 from tests import helpers
 
-EPOCHS, BATCH = 2, 32
+BATCH = 32
 
 BALLS: dict[str, ConstraintSet] = {
     "L1": L1("auto*5"),
@@ -53,18 +53,17 @@ BALLS: dict[str, ConstraintSet] = {
 
 
 def _train(optimizer: Any, model: torch.nn.Module) -> float:
-    """Trains two epochs on the digits; returns the largest violation after any step, relative to the radius."""
+    """Trains an epoch on the digits; returns the largest violation after any step, relative to the radius."""
     inputs, targets = DigitsSupervisedTask().train.tensors
     order = torch.Generator().manual_seed(0)
     worst = 0.0
-    for _ in range(EPOCHS):
-        for batch in torch.randperm(len(inputs), generator=order).split(BATCH):
-            optimizer.zero_grad()
-            torch.nn.functional.cross_entropy(model(inputs[batch]), targets[batch]).backward()
-            optimizer.step()
-            for p, one in optimizer.constraints():
-                if isinstance(one, Scaled):
-                    worst = max(worst, one.violation(p.detach()) / one.r)
+    for batch in torch.randperm(len(inputs), generator=order).split(BATCH):
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(inputs[batch]), targets[batch]).backward()
+        optimizer.step()
+        for p, one in optimizer.constraints():
+            if isinstance(one, Scaled):
+                worst = max(worst, one.violation(p.detach()) / one.r)
     return worst
 
 

@@ -187,8 +187,14 @@ def test_an_infeasible_start_is_projected():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("dtype", "tol"), [(torch.float64, 1e-12), (torch.float32, 1e-6)])
-@pytest.mark.parametrize("ball", [L1(2.0), L2(2.0), Linf(2.0), ProbabilitySimplex()], ids=repr)
+@pytest.mark.parametrize(
+    ("ball", "dtype", "tol"),
+    [
+        (L1(2.0), torch.float64, 1e-12),
+        *((ball, torch.float32, 1e-6) for ball in (L1(2.0), L2(2.0), Linf(2.0), ProbabilitySimplex())),
+    ],
+    ids=repr,
+)
 def test_long_runs_stay_feasible(ball, dtype, tol):
     stream = torch.Generator().manual_seed(0)
     x = nn.Parameter(ball.lmo(torch.randn(15, dtype=dtype, generator=stream)))

@@ -10,6 +10,7 @@ from torch import nn
 from gossipsim.optim import FrankWolfe
 from gossipsim.optim.constraints import L1, L2, Linf, ProbabilitySimplex, Unconstrained
 from gossipsim.optim.step_sizes import Backtracking, LineSearch, ShortStep
+from tests.covering import cover_pairs
 
 N = 8
 CAUTIOUS = ShortStep(L=4.0)  # the true L is 1: shorter steps, so that a rate has time to show
@@ -90,11 +91,13 @@ def test_plain_steps_zigzag_towards_a_face(kind):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("variant", ACTIVE)
-@pytest.mark.parametrize("rule", [Backtracking(), LineSearch()], ids=repr)
-@pytest.mark.parametrize(("kind", "where"), [("simplex", "face"), ("l1", "face"), ("box", "inside")])
-def test_variants_converge_with_other_closed_loop_rules(variant, rule, kind, where):
-    problem = Quadratic(kind, where, rule, variant=variant)
+@pytest.mark.parametrize(
+    ("variant", "rule", "case"),
+    cover_pairs(ACTIVE, [Backtracking(), LineSearch()], [("simplex", "face"), ("l1", "face"), ("box", "inside")]),
+    ids=str,
+)
+def test_variants_converge_with_other_closed_loop_rules(variant, rule, case):
+    problem = Quadratic(*case, rule, variant=variant)
     assert abs(problem.run(200)[-1]) < 1e-12
     assert problem.ball.contains(problem.x.detach(), tol=1e-14)
 

@@ -70,11 +70,17 @@ CASES = list(zip(LAYOUTS, (torch.float32, torch.float64, torch.float32), strict=
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("shapes", SHAPES, ids=str)
-@pytest.mark.parametrize("make", TORCHS.values(), ids=TORCHS)
-def test_stacked_optimizers_match_separate_ones(make, shapes):
+@pytest.mark.parametrize(
+    ("name", "shapes"),
+    [
+        *((name, SHAPES[-1]) for name in TORCHS),
+        *((name, shapes) for name in ("Adam", "Adagrad", "Muon") for shapes in SHAPES[:-1]),
+    ],
+    ids=str,
+)
+def test_stacked_optimizers_match_separate_ones(name, shapes):
     for (rows, layout), dtype in CASES:
-        check(make, shapes, rows, dtype, layout)
+        check(TORCHS[name], shapes, rows, dtype, layout)
 
 
 _NAMES = list(METHODS)

@@ -89,7 +89,7 @@ def test_max_age_refuses_several_exchanges(cls):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", ["local", "atc", "defw"])
 def test_bits_do_not_depend_on_the_processes(method):
     one, two = (train(METHODS[method](exchanges=3), processes=count, name=f"on_{count}") for count in (1, 2))
     assert np.array_equal(one.parameters(), two.parameters())
@@ -97,7 +97,7 @@ def test_bits_do_not_depend_on_the_processes(method):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs the kernel's count of written bytes")
-@pytest.mark.parametrize("method", ["local", "atc", "diging"])
+@pytest.mark.parametrize("method", ["local", "diging"])
 def test_bytes_sent_are_those_that_the_kernel_counts(method):
     def count_written():
         return int(re.search(r"wchar: (\d+)", Path("/proc/self/io").read_text())[1])

@@ -45,15 +45,22 @@ def measure_errors(name, dtype, lr, rounds):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["BEER", "D2", "EXTRA", "ExactDiffusion", "LTADMM", "NIDS", "OPAPC", "PGEXTRA", "Scaffnew"]
-)
-def test_sums_of_disagreements_do_not_drift(name):
+@pytest.mark.parametrize("name", [name for name in EXACT if name != "MoTEF"])
+def test_rounding_errors_do_not_add_up(name):
+    """MoTEF needs more rounds to arrive."""
     assert measure_errors(name, "float32", lr=0.3, rounds=250)[-1] < 10
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", EXACT)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(
+            name,
+            marks=pytest.mark.slow if name in ("GradientTracking", "ExactDiffusion", "MoTEF") else pytest.mark.release,
+        )
+        for name in EXACT
+    ],
+)
 def test_four_times_the_steps_do_not_leave_the_optimum(name):
     lr = 0.1
     assert measure_errors(name, "float64", lr, rounds=600)[-1] < 1

@@ -102,8 +102,18 @@ def train(value, model=nn.Linear, local_steps=4, queries=False, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("value", ["nan", "1e12"])
-@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize(
+    ("part", "value", "processes"),
+    [
+        *((part, value, "one process") for part in PARTS for value in ("nan", "1e12")),
+        ("model", "nan", "gloo"),
+        ("queries", "1e12", "shared memory"),
+        ("metric", "nan", "shared memory"),
+        ("callback", "1e12", "gloo"),
+        ("record", "nan", "shared memory"),
+    ],
+    indirect=["processes"],
+)
 def test_exception_on_a_blown_up_model_is_divergence(part, value, processes):
     run = train(value, processes=processes, **PARTS[part])
     assert run.status == "diverged", run.error

@@ -66,8 +66,7 @@ def run_of(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("engine", ["loop", "stacked", "closed"])
-@pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.parametrize(("engine", "processes"), [("loop", 1), ("stacked", 1), ("closed", 1), ("loop", 2)])
 def test_divergence_names_the_first_non_finite_node(tmp_path: Path, processes: int, engine: str) -> None:
     run = run_of(tmp_path, processes, engine=engine)
     assert run.status == "diverged"
@@ -105,8 +104,10 @@ FACTORISING = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", FACTORISING, ids=["FrankWolfe", "ProjectedSGD"])
-@pytest.mark.parametrize(("engine", "processes"), [("loop", 1), ("stacked", 1), ("loop", 2)])
+@pytest.mark.parametrize(
+    ("optimizer", "engine", "processes"),
+    [*((one, engine, 1) for one in FACTORISING for engine in ("loop", "stacked")), (FACTORISING[0], "loop", 2)],
+)
 def test_oracle_failure_on_nan_counts_as_divergence(
     tmp_path: Path, optimizer: dict[str, Any], engine: str, processes: int
 ) -> None:

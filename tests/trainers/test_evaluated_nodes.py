@@ -41,10 +41,7 @@ def measure_own(run, nodes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("processes", "engine"),
-    [(1, "loop"), *(pytest.param(*case, marks=pytest.mark.slow) for case in [(3, "loop"), (1, "fast"), (2, "fast")])],
-)
+@pytest.mark.parametrize(("processes", "engine"), [(1, "loop"), (2, "fast")])
 def test_own_metrics_cover_more_than_32_nodes(processes, engine):
     (run,) = train(35, personal=["2.*"], processes=processes, engine=engine)[0].runs
     losses, accuracies = measure_own(run, range(35))
@@ -95,6 +92,7 @@ def test_a_sample_is_named_for_mixed_sizes_and_for_runs_without_the_field():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("blank_plots")
 def test_commands_and_the_report_name_the_sample(capsys):
     overrides = sample_nodes(2) | {"targets": {LOCAL: [0.01]}}
     results, _ = train(5, personal=["2.*"], overrides=overrides)

@@ -71,8 +71,7 @@ def test_other_runs_measure_every_node(case, monkeypatch, request):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
-@pytest.mark.parametrize("ends_early", [False, True])
+@pytest.mark.parametrize(("ends_early", "processes"), [(False, 1), (True, 1), (True, 2)])
 def test_last_evaluation_finds_a_node_outside(large, ends_early, processes, monkeypatch):
     round_of_defw = gs.strategies.DeFW.round
 

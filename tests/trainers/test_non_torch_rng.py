@@ -58,7 +58,7 @@ def drawing(**trainer: Any) -> dict[str, Any]:
 @pytest.mark.parametrize("trainer", [{}, {"accumulate": 2}])
 def test_non_torch_random_numbers_do_not_depend_on_the_processes(trainer: dict[str, Any], tmp_path: Path) -> None:
     found = []
-    for processes in (1, 4):
+    for processes in (1, 2):
         np.random.seed(processes)
         random.seed(processes)
         (run,) = gossipsim.run(drawing(**trainer), processes=processes, workflow=tmp_path / str(processes)).runs

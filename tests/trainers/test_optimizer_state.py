@@ -57,16 +57,16 @@ ADAM = {"class": "torch.optim.Adam", "params": {"lr": 0.05}}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", [None, ADAM], ids=["SGD", "Adam"])
-def test_mixed_state_obeys_the_layout_law(optimizer: Any) -> None:
-    testing.layout(_config("mixed", optimizer), processes=(1, 2, 5))
+@pytest.mark.parametrize(("optimizer", "processes"), [(None, 2), (ADAM, 3)], ids=["SGD", "Adam"])
+def test_mixed_state_obeys_the_layout_law(optimizer: Any, processes: int) -> None:
+    testing.layout(_config("mixed", optimizer), processes=(1, processes))
 
 
 @pytest.mark.slow
 def test_surplus_ranks_have_no_state_to_mix() -> None:
     config = _config("mixed")
     config["grid"] = {"network.nodes": [2, 5]}
-    testing.layout(config, processes=(1, 4))
+    testing.layout(config, processes=(1, 3))
 
 
 def test_unknown_optimizer_state_policy_is_refused(tmp_path: Path) -> None:

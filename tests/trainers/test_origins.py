@@ -11,6 +11,7 @@ import gossipsim as gs
 from gossipsim.strategies import LocalThenGossip
 from gossipsim.trainers.divergence import ORIGIN_DEBUGGER
 from tests import helpers
+from tests.covering import cover_pairs
 
 BAD, SAMPLE = 2, 3
 
@@ -60,10 +61,16 @@ def scenes():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking", "AllReduce"])
-@pytest.mark.parametrize("engine", ["loop", "stacked"])
-@pytest.mark.parametrize(("value", "kind"), [(0.0, "gradient"), (-1000.0, "loss")])
-def test_origin_is_named_instead_of_a_neighbor(value, kind, engine, strategy, capsys):
+@pytest.mark.parametrize(
+    ("fault", "engine", "strategy"),
+    cover_pairs(
+        [(0.0, "gradient"), (-1000.0, "loss")],
+        ["loop", "stacked"],
+        ["LocalThenGossip", "GradientTracking", "AllReduce"],
+    ),
+)
+def test_origin_is_named_instead_of_a_neighbor(fault, engine, strategy, capsys):
+    value, kind = fault
     run = train(make_shards(value), engine=engine, strategy=strategy, log_every=5)
     assert run.summary["diverged"] == {"node": BAD, "step": 1}
     assert read_origin(capsys) == (BAD, 1, kind)

@@ -126,4 +126,4 @@ def test_snapshots_do_not_depend_on_the_number_of_processes(tmp_path: Path) -> N
     config = _config("LogisticTask", nodes=4, steps=5)
     fingerprint = testing.fingerprint(_only(config, tmp_path))
     assert fingerprint["nodes.jsonl"].count(b"\n") == 6
-    testing.layout(config, processes=(1, 2, 4))
+    testing.layout(config, processes=(1, 3))

@@ -120,7 +120,7 @@ def evaluate(stages, x, a, groups):
 
 
 def compose(seed):
-    """Every other objective has a trick, and the tricks take turns."""
+    """Every other objective has a trick, in the order of TRICKS."""
     choices = random.Random(seed)
     stages = choices.sample(PLAIN, 3)
     if seed % 2:
@@ -128,8 +128,12 @@ def compose(seed):
     return partial(evaluate, stages)
 
 
+SEEDS = [0, 2 * len(TRICKS), *range(1, 2 * len(TRICKS), 4), *range(2 * len(TRICKS) + 3, 4 * len(TRICKS), 4)]
+"""Two objectives without a trick, and one with each. The seeds of the upper half draw batches."""
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4 * len(TRICKS)))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_the_default_engine_equals_the_loop(seed):
     options = {"data": list(zip(FEATURES, GROUPS, strict=True)), "lr": 0.1, "steps": 6, "eval_every": 6}
     options["batch_size"] = 4 if seed // (2 * len(TRICKS)) else None

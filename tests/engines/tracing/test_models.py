@@ -339,8 +339,10 @@ def set_computed_name():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("nodes", [4, 2])
-@pytest.mark.parametrize("prepare", [set_new_class_attribute, set_learning_rate, set_computed_name])
+@pytest.mark.parametrize(
+    ("prepare", "nodes"),
+    [(set_new_class_attribute, 4), (set_learning_rate, 4), (set_computed_name, 4), (set_computed_name, 2)],
+)
 def test_a_loss_sees_a_change_that_its_text_does_not_show(prepare, nodes, replays):
     def train_with_change(**options):
         read, change = prepare()

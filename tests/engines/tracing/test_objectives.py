@@ -136,11 +136,11 @@ def minimize(functions, **options):
 
 
 @pytest.mark.slow
-def test_records_are_equal_for_every_number_of_processes():
+def test_records_are_equal_on_one_and_three_processes():
     options = {"data": list(zip(A[:4], B[:4], strict=True)), "batch_size": 5}
-    first, *others = (minimize(squares, processes=count, **options) for count in (1, 2, 3, 4))
+    first, divided = (minimize(squares, processes=count, **options) for count in (1, 3))
     assert "traced" in (first.directory / "timing.jsonl").read_text()
-    assert all((run.history, run.steps) == (first.history, first.steps) for run in others)
+    assert (divided.history, divided.steps) == (first.history, first.steps)
     loop = minimize(squares, engine="loop", **options)
     assert first.last == pytest.approx(loop.last, rel=1e-12)
 

@@ -94,8 +94,26 @@ def detail(request, monkeypatch):
     return request.param
 
 
+DRAWING = ["FedAvg", "Scaffnew", "random participation", "stale gossip", "AD-PSGD", "FedBuff"]
+"""Strategies whose rounds depend on the seed."""
+
+REHEARSED = [
+    *DRAWING,
+    *("GT-SARAH", "Push-DIGing", "Chebyshev", "DiLoCo, growing rounds", "streaming DiLoCo", "RelaySGD"),
+    *("ClippedGossip", "PowerSGD", "CHOCO, top-k", "OPAPC", "FedFW", "DstoFW"),
+]
+"""One for each kind of round and of message."""
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", subjects.STRATEGIES | subjects.OWN_STEPS)
+@pytest.mark.parametrize(
+    ("strategy", "detail"),
+    [
+        *((name, "shapes") for name in REHEARSED),
+        *((name, "values") for name in ("AllReduce", "SCAFFOLD", "MoTEF", "FedFW")),
+    ],
+    indirect=["detail"],
+)
 def test_rehearsal_has_the_costs_of_training(strategy, detail):
     document = classify(strategy)
     if strategy.startswith("FedFW") and detail == "shapes":  # the default is measured on the first gradients
@@ -104,7 +122,7 @@ def test_rehearsal_has_the_costs_of_training(strategy, detail):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", subjects.STRATEGIES | subjects.OWN_STEPS)
+@pytest.mark.parametrize("strategy", ["LocalThenGossip", "SCAFFOLD", "DstoFW", *DRAWING])
 def test_seed_does_not_get_the_costs_of_another(strategy):
     document = classify(strategy) | {"seeds": [0, 1]}
     document["trainer"]["params"] |= {"steps": 50, "budget": {"sim_time": 100}}

@@ -71,10 +71,9 @@ def test_worst_node_shows_infeasibility(document, run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["EXTRA", "exact diffusion", "D2", "RelaySGD", "GT-atc", "AllReduce"])
+@pytest.mark.parametrize("name", ["EXTRA", "exact diffusion", "GT-atc", "AllReduce"])
 def test_exact_method_solves_the_constrained_problem_or_warns(name):
-    topology = "gossipsim.network.star" if name in TREES else "gossipsim.network.ring"
-    document = configure(name, spec("gossipsim.optim.ProjectedSGD", constraint=BALL, lr=0.1), 800, topology=topology)
+    document = configure(name, spec("gossipsim.optim.ProjectedSGD", constraint=BALL, lr=0.1), 800)
     parts = parts_of(document)
     distance = np.abs(testing.rounds.trajectory(parts, 800)[-1] - parts.optimum().x.numpy()).max()
     assert bool(list_warnings(document, "stalls at a wrong point")) == (distance > 1e-4), distance

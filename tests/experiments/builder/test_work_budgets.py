@@ -31,16 +31,12 @@ CASES = {
     "accumulation": {"overrides": {"trainer.params.accumulate": 2}},
     "churn": {"links": gs.network.Links(churn={"leave": 0.3, "back": 0.5})},
 }
-WITH_ORACLES = ("defw", "dstofw", "fedfw", "full_batches", "one_node", "scion")
 LIMITS = {"sample_gradients": 700, "gradient_evals": 90, "lmo_calls": 90}
-
-
-def list_cases():
-    for name in CASES:
-        for counter in LIMITS:
-            if counter != "lmo_calls" or name in WITH_ORACLES:
-                is_fast = (name, counter) == ("defw", "sample_gradients")
-                yield pytest.param(name, counter, marks=() if is_fast else pytest.mark.slow)
+COUNTED = {
+    "sample_gradients": ("dstofw", "full_batches", "local_epochs", "loaders", "sampled_clients", "churn"),
+    "gradient_evals": ("defw", "local_steps", "accumulation"),
+    "lmo_calls": ("defw", "fedfw", "one_node", "scion"),
+}
 
 
 def train(**changes):
@@ -49,7 +45,7 @@ def train(**changes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "counter"), list(list_cases()))
+@pytest.mark.parametrize(("name", "counter"), [(name, counter) for counter in COUNTED for name in COUNTED[counter]])
 def test_a_run_ends_with_the_last_round_that_fits(name, counter):
     (run,) = train(budget={counter: LIMITS[counter]}, **CASES[name]).runs
     steps = run.last["step"]

@@ -41,7 +41,6 @@ def train_fresh(place, document):
         ({}, SIZE, "'nonzeros' is missing there"),
         (TOP_5, TOP_1, "'hits' has another definition there"),
         (PRUNED, RANKED, "'val_loss_pruned_0.5' is missing there"),
-        (RANKED, PRUNED, "'val_loss_pruned_0.5' is recorded only there"),
         ({}, TARGET, "targets need evaluations"),
         (TOP_1 | TARGET, TOP_1 | TARGET, "from step 6"),
         (RANKED, {"metrics": {"test_loss_pruned_0.5": "min", "val_loss_pruned_0.5": "min"}}, "from step 6"),

@@ -180,7 +180,7 @@ def test_longer_run_continues_the_finished_one(
     """With the bytes of one that was that long from the start, and nothing of the shorter one changes."""
     assert place.run(trained(**short) | changes).code == 0
     before = files()
-    outcome = place.run(trained(**long) | changes, *SAME_EXPERIMENT, processes=2)
+    outcome = place.run(trained(**long) | changes, *SAME_EXPERIMENT, processes=2 if changes["strategy"] == GT else 1)
     assert outcome.code == 0
     assert "resuming from step" in outcome.out
     assert files().items() >= before.items()

@@ -18,14 +18,12 @@ import pytest
 from gossipsim.results import CannotWrite
 from tests import warm
 from tests.cli.conftest import Workplace
-from tests.helpers import SGD, Config, config
-
-BREAKS = {"class": "mine.Breaks"}
+from tests.helpers import SGD, Config, config, spec
 
 
-def breaking(how: str, **changes: Any) -> Config:
-    """A run that goes wrong, and one that does not."""
-    return config(strategy=BREAKS, grid={"strategy.params.how": [how, "not"]}, **changes)
+def breaking(how: str, nodes: int = 4) -> Config:
+    """A run whose last node goes wrong, and one that does not."""
+    return config(nodes=nodes, strategy=spec("mine.Breaks", node=nodes - 1), grid={"strategy.params.how": [how, "not"]})
 
 
 def check(place: Workplace, content: Config, processes: int, kind: str, message: str) -> dict[str, Any]:
@@ -50,9 +48,11 @@ def check(place: Workplace, content: Config, processes: int, kind: str, message:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("processes", "node", "rank"), [(1, None, 0), (2, None, 1), (4, 3, 3)])
-def test_strategy_error_fails_the_run(processes: int, node: int | None, rank: int, place: Workplace) -> None:
-    content = breaking("raise")
+@pytest.mark.parametrize(("nodes", "processes", "node", "rank"), [(4, 1, None, 0), (4, 2, None, 1), (2, 2, 1, 1)])
+def test_strategy_error_fails_the_run(
+    nodes: int, processes: int, node: int | None, rank: int, place: Workplace
+) -> None:
+    content = breaking("raise", nodes)
     outcome = place.run(content, processes=processes)
     assert outcome.code == 1
     assert outcome.out.count('  File "') == outcome.out.count('mine.py", line') > 0
@@ -76,40 +76,39 @@ def test_optimizer_error_names_its_node(processes: int, place: Workplace) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 4])
-def test_model_error_names_its_node(processes: int, place: Workplace) -> None:
+def test_model_error_names_its_node(place: Workplace) -> None:
     content = config(model="mine.GivesUp")
     content["tasks"][0]["models"].append("gossipsim.models.Vector")
-    error = check(place, content, processes, "LookupError", "model gave up")
-    assert (error["node"], error["rank"]) == (3, processes - 1)
+    error = check(place, content, 1, "LookupError", "model gave up")
+    assert (error["node"], error["rank"]) == (3, 0)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "processes", "message"),
     [
-        ("exit 0", 4, "rank 3 exited with code 0 before the run had finished"),
-        ("kill", 4, "rank 3 was killed by SIGKILL before the run had finished"),
+        ("exit 0", 2, "rank 1 exited with code 0 before the run had finished"),
+        ("kill", 3, "rank 2 was killed by SIGKILL before the run had finished"),
         ("sys.exit", 1, "SystemExit: 0"),
-        ("sys.exit", 4, "SystemExit: 0"),
+        ("sys.exit", 2, "SystemExit: 0"),
         ("mute", 1, "Mute: no error message (ValueError in __str__)"),
-        ("mute", 4, "Mute: no error message (ValueError in __str__)"),
+        ("mute", 2, "Mute: no error message (ValueError in __str__)"),
     ],
 )
 def test_dead_rank_fails_the_run(how: str, processes: int, message: str, place: Workplace) -> None:
     started = time.monotonic()
-    outcome = place.run(breaking(how), processes=processes)
+    outcome = place.run(breaking(how, nodes=max(processes, 2)), processes=processes)
     assert time.monotonic() - started < 20
     assert not multiprocessing.active_children()
     assert outcome.code == 1
-    where = "node 3, rank 3" if processes == 4 else "rank 0"
+    where = f"node {processes - 1}, rank {processes - 1}" if processes > 1 else "rank 0"
     assert outcome.out.count(f"failed at {where}: {message}") == 1
     assert ('mine.py", line' in outcome.out) == (how in ("sys.exit", "mute"))
     failed, complete = sorted(place.records(), key=lambda record: record["status"], reverse=True)
     assert (failed["status"], complete["status"]) == ("failed", "complete")
     assert failed["error"]["message"] == message
     assert failed["error"]["rank"] == processes - 1
-    assert failed["error"]["node"] == (3 if processes == 4 else None)
+    assert failed["error"]["node"] == (processes - 1 if processes > 1 else None)
 
 
 @pytest.mark.slow
@@ -167,9 +166,8 @@ def test_report_on_a_full_disk_leaves_the_experiment_unfinished(
     assert [path.read_bytes() for path in place.folder.rglob("timing.jsonl")] == timings
 
 
-@pytest.mark.parametrize("processes", [1, 4])
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.slow
+@pytest.mark.parametrize(("number", "processes"), [(signal.SIGTERM, 1), (signal.SIGINT, 2), (signal.SIGTERM, 3)])
 def test_interrupt_is_recorded_and_leaves_no_process(
     number: int, processes: int, place: Workplace, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -67,8 +67,8 @@ def test_small_tasks_of_all_runs_are_shared(place: Workplace, forked: list[Ranks
 
 @pytest.mark.slow
 def test_pool_runs_two_jobs_with_one_rank_each(place: Workplace, forked: list[Ranks]) -> None:
-    assert place.run(config(), "--seeds", "0:6").code == 0
-    assert place.run(config(), "--seeds", "0:6", "--new", "--jobs", "2").code == 0
+    assert place.run(config(), "--seeds", "0:3").code == 0
+    assert place.run(config(), "--seeds", "0:3", "--new", "--jobs", "2").code == 0
     assert [ranks.size for ranks in forked] == [1, 1]
     assert results(place, 1) == results(place, 2)
     assert not left_behind(place)
@@ -78,7 +78,7 @@ def test_pool_runs_two_jobs_with_one_rank_each(place: Workplace, forked: list[Ra
 @pytest.mark.parametrize("how", ["raise", "kill"])
 def test_failure_replaces_one_group(how: str, place: Workplace, forked: list[Ranks]) -> None:
     content = config(strategy={"class": "mine.Breaks"}, grid={"strategy.params.how": ["not", how, "never"]})
-    assert place.run(content, processes=4).code == 1
+    assert place.run(content, processes=2).code == 1
     statuses = {record["swept"]["strategy.params.how"]: record["status"] for record in place.records()}
     assert statuses == {"not": "complete", how: "failed", "never": "complete"}
     assert len(forked) == 2

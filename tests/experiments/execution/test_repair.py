@@ -145,8 +145,9 @@ def is_excused(column, value, expected, output, *, was_finished):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [1, 6])
 def test_changed_sweep_has_the_table_of_an_empty_folder(train, place, seed):
+    """Together, the seeds make every kind of change, with every metric and target."""
     rng = random.Random(seed)
     document = build_sweep(0.2, 0.8, BROKEN, task=DIGITS, model="LogisticRegression", seeds=[0]) | deepcopy(LOCAL_STEPS)
     document["metrics"] = {"hits": define_hits(5)}

@@ -6,11 +6,13 @@ import hashlib
 import io
 import json
 import os
-import signal
+import shutil
 import time
 import warnings
 from collections.abc import Callable
 from contextlib import redirect_stdout, suppress
+from functools import partial
+from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -25,8 +27,8 @@ from gossipsim.results.manifest import MANIFEST
 from gossipsim.spec.config import plan
 from gossipsim.utils.processes import Process
 from tests.cli.conftest import Workplace
-from tests.experiments.execution.background import elsewhere
-from tests.helpers import config
+from tests.experiments.execution.background import FORK, elsewhere
+from tests.helpers import Config, config
 
 SEEDS = [0, 1]
 
@@ -66,8 +68,16 @@ ASIDE = "its files move to set_aside"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("harm", [truncate, flip, remove])
-@pytest.mark.parametrize("name", ["history.jsonl", "steps.jsonl", "parameters.npz", "summary.json", "timing.jsonl"])
+@pytest.mark.parametrize(
+    ("name", "harm"),
+    [
+        ("history.jsonl", truncate),
+        ("steps.jsonl", remove),
+        ("parameters.npz", flip),
+        ("summary.json", remove),
+        ("timing.jsonl", flip),
+    ],
+)
 def test_changed_result_is_named_and_run_again(harm: Callable[[Path], str], name: str, place: Workplace) -> None:
     content = config(seeds=SEEDS)
     assert place.run(content).code == 0
@@ -135,58 +145,57 @@ def test_results_that_went_through_git_are_trusted(place: Workplace) -> None:
     assert {path: path.read_bytes() for path in runs()[0].iterdir()} == before
 
 
-def dying(name: str, when: int) -> Callable[[], None]:
-    """Makes this process die when it calls a function of `os` for the n-th time, before it."""
+def copy_states_of_a_run(content: Config) -> list[Path]:
+    """Copies of all that a kill could leave: the different states of the workflow before each fsync and each rename."""
+    ours, theirs = FORK.Pipe()
 
-    def before() -> None:
-        calls = [0]
-        plain = getattr(os, name)
+    def wait_and_call(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        theirs.send("waiting")
+        theirs.recv()
+        return function(*arguments, **options)
 
-        def call(*arguments: Any, **options: Any) -> Any:
-            calls[0] += 1
-            if calls[0] == when:
-                os.kill(os.getpid(), signal.SIGKILL)
-            return plain(*arguments, **options)
+    def work() -> None:
+        for name in ("replace", "fsync"):
+            setattr(os, name, partial(wait_and_call, getattr(os, name)))
+        with redirect_stdout(io.StringIO()):
+            gossipsim.run(content)
 
-        setattr(os, name, call)
-
-    return before
+    copies: dict[frozenset[Any], Path] = {}
+    with elsewhere(work) as process:
+        while ours in wait([ours, process.sentinel], timeout=60):
+            ours.recv()
+            state = frozenset((path, path.is_file() and path.read_bytes()) for path in Path("wf").rglob("*"))
+            if state not in copies:
+                copies[state] = shutil.copytree("wf", Path(f"state_{len(copies)}"))
+            ours.send("go on")
+        process.join(60)
+    assert process.exitcode == 0
+    return list(copies.values())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["replace", "fsync"])
-def test_results_survive_a_kill_between_any_two_writes(name: str, place: Workplace) -> None:
+def test_results_survive_a_kill_between_any_two_writes(place: Workplace) -> None:
     """Of the whole command, from its first file to its last."""
     content = config(seeds=[0])
-    assert gossipsim.run(content, workflow="whole").runs[0].status == "complete"
-    expected = contents(next(Path("whole").rglob("run.json")).parent)
-    for when in range(1, 100):
-
-        def work(when: int = when) -> None:
-            dying(name, when)()
-            with redirect_stdout(io.StringIO()):
-                gossipsim.run(content)
-
-        with elsewhere(work) as process:
-            process.join(30)
-        died = process.exitcode == -signal.SIGKILL
+    states = copy_states_of_a_run(content)
+    assert len(states) > 8, "all files are written in few calls"
+    assert gossipsim.load("wf").runs[0].status == "complete"
+    expected = contents(runs()[0])
+    for state in states:
+        shutil.rmtree("wf")
+        state.rename("wf")
         for record in Path("wf").rglob("run.json"):
             if read_json(record)["status"] == "complete":
                 assert contents(record.parent).items() >= expected.items()
         with suppress(FileNotFoundError):
             assert gossipsim.load("wf").runs[0].status in ("complete", "interrupted", "missing")
-        (run,) = gossipsim.run(content).runs if died else gossipsim.load("wf").runs
+        (run,) = gossipsim.run(content).runs
         assert run.status == "complete"
         assert contents(run.directory) == expected
         experiment = run.directory.parents[5]
         assert not [path for path in experiment.rglob("*") if path.suffix == ".tmp" or path.name == "checkpoint"]
         assert (experiment / "results.csv").exists()
         assert len(list(Path("wf").glob("exp_*/resolved.json"))) == 1
-        if not died:
-            break
-        for path in sorted(Path("wf").rglob("*"), reverse=True):
-            path.rmdir() if path.is_dir() else path.unlink()
-    assert when > 8, "all files are written in few calls"
 
 
 @pytest.mark.slow

@@ -104,7 +104,7 @@ def finish(processes: int, expected: dict[str, bytes]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [(1, 2, 1), (2, 1, 4)])
+@pytest.mark.parametrize("processes", [(1, 2, 1), (2, 1, 3)])
 def test_run_resumes_after_repeated_kills(
     processes: tuple[int, ...], place: Workplace, expected: dict[str, bytes]
 ) -> None:
@@ -140,9 +140,9 @@ def killing(name: str, when: int, ending: str) -> Callable[[], None]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize(
-    ("name", "ending"), [("fsync", ".pt"), ("replace", ".pt"), ("fsync", ".json"), ("replace", ".json"), ("unlink", "")]
+    ("name", "ending", "processes"),
+    [("fsync", ".pt", 1), ("replace", ".pt", 2), ("fsync", ".json", 2), ("replace", ".json", 1), ("unlink", "", 1)],
 )
 def test_run_resumes_after_a_kill_during_checkpointing(
     name: str, ending: str, processes: int, place: Workplace, expected: dict[str, bytes]
@@ -151,7 +151,7 @@ def test_run_resumes_after_a_kill_during_checkpointing(
         process.join(30)
     assert statuses() == ["running" if processes == 1 else "failed"]
     assert saved_step() in (8, 12, 16)
-    finish(3 - processes, expected)
+    finish(1, expected)
 
 
 @pytest.mark.slow
@@ -217,7 +217,7 @@ class TestStopping:
 
     @pytest.mark.slow
     @pytest.mark.parametrize(
-        ("number", "processes"), [(signal.SIGINT, 1), (signal.SIGTERM, 1), (signal.SIGINT, 4), (signal.SIGTERM, 2)]
+        ("number", "processes"), [(signal.SIGINT, 1), (signal.SIGINT, 3), (signal.SIGTERM, 1), (signal.SIGTERM, 2)]
     )
     def test_first_signal_saves_and_stops(
         self, number: signal.Signals, processes: int, place: Workplace, expected: dict[str, bytes], monkeypatch
@@ -230,7 +230,7 @@ class TestStopping:
         assert process.exitcode == 130
         assert statuses() == ["interrupted"]
         assert 0 < saved_step() < STEPS
-        finish(3, expected)
+        finish(2 if number == signal.SIGINT else 1, expected)
 
     @pytest.mark.slow
     @pytest.mark.parametrize("processes", [1, 2])

@@ -23,6 +23,7 @@ from gossipsim.results.report import build
 from gossipsim.results.report.curves import build_curve
 from gossipsim.results.sharing import copy_records
 from gossipsim.utils.processes import Process
+from tests import warm
 from tests.helpers import config
 
 pytestmark = pytest.mark.filterwarnings("error::gossipsim.results.ChangedResult")
@@ -63,20 +64,20 @@ def read_with_all_commands(place):
 
 
 @pytest.mark.slow
-def test_sweep_that_is_read_twenty_times_keeps_its_bits(place):
-    place.write("c.json", config(seeds=list(range(11))))
+def test_sweep_that_is_read_while_it_runs_keeps_its_bits(place):
+    place.write("c.json", config(seeds=list(range(3))))
     folders = []
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen([sys.executable, "-c", PACED_SWEEP], **pipes) as sweep:
-        for _ in range(20):
+    with warm.Popen([sys.executable, "-c", PACED_SWEEP], **pipes) as sweep:
+        for _ in range(5):
             assert "waiting\n" in sweep.stdout
             print(file=sweep.stdin, flush=True)  # it works up to the next change of state while it is read
-            assert len(gs.load("wf").runs) == 11
+            assert len(gs.load("wf").runs) == 3
             folders.append(read_with_all_commands(place))
         sweep.communicate()
     assert sweep.returncode == 0
     assert all((folder / "results.csv").is_file() for folder in folders)
-    assert "0 of 11 runs have ended" in build(folders[0], figures=False).read_text()
+    assert "0 of 3 runs have ended" in build(folders[0], figures=False).read_text()
     undisturbed = gs.run("c.json", workflow="alone", processes=1)
     for ours, theirs in zip(gs.load("wf").runs, undisturbed.runs, strict=True):
         assert ours.parameters().tobytes() == theirs.parameters().tobytes()

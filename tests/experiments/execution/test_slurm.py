@@ -18,6 +18,7 @@ import pytest
 from gossipsim.cli.commands.experiments import _parse_minutes
 from gossipsim.experiments.execution.slurm import split_runs
 from tests.cli.conftest import Workplace
+from tests.experiments.execution.machines import LOOP
 from tests.helpers import FULL_BATCHES, config
 
 pytest.importorskip("submitit")
@@ -167,7 +168,10 @@ def test_time_limit_is_parsed_to_minutes() -> None:
 @pytest.mark.slow
 def test_two_jobs_share_the_runs_of_an_experiment(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))
-    place.write("c.json", config(strategy={"class": "mine.Breaks"}, grid={"strategy.params.how": ["raise", "not"]}))
+    place.write(
+        "c.json",
+        config(trainer=LOOP, strategy={"class": "mine.Breaks"}, grid={"strategy.params.how": ["raise", "not"]}),
+    )
     command = ["slurm", "c.json", "--executor", "local", "--job-count", "2", "--jobs", "1", "--seeds", "0:2"]
     outcome = place.call(*command, "--processes", "1", "--wait")
     assert outcome.code == 1, outcome

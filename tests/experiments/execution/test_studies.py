@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import gossipsim
+from tests import warm
 from tests.cli.conftest import Workplace
 from tests.cli.jobs import finish, start
 from tests.helpers import config
@@ -24,7 +26,6 @@ def list_runs(directory: str) -> list[tuple[float, int]]:
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["jobs", "torchrun", "slurm"])
 def test_launchers_give_the_same_study(launcher: str, place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))
     assert place.run(STUDY, "--workflow", "plain").code == 0
     if launcher == "jobs":
         assert place.run(STUDY, "--jobs", "2").code == 0
@@ -33,6 +34,7 @@ def test_launchers_give_the_same_study(launcher: str, place: Workplace, monkeypa
         output = finish(job)
         assert job.returncode == 0, output
     else:
+        monkeypatch.setattr("submitit.local.local.subprocess", SimpleNamespace(Popen=warm.Popen))
         options = ["--executor", "local", "--job-count", "1", "--jobs", "1", "--processes", "1", "--wait"]
         assert place.call("slurm", "c.json", *options).code == 0
     assert list_runs("wf") == RUNS

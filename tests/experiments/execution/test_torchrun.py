@@ -98,17 +98,17 @@ def test_two_machines_give_the_bytes_of_one_process(place: Workplace) -> None:
 @pytest.mark.parametrize(
     ("how", "told", "recorded"),
     [
-        ("raise", "failed at node 3, rank 3: RuntimeError: strategy gave up", "RuntimeError: strategy gave up"),
-        ("sys.exit", "failed at node 3, rank 3: SystemExit: 0", "SystemExit: 0"),
-        ("exit 0", "failed at node 3, rank 3: PeerLost: rank 3 is gone", "PeerLost: rank 3 is gone or stuck ("),
-        ("kill", "(local_rank: 3)", ""),
+        ("raise", "failed at node 2, rank 2: RuntimeError: strategy gave up", "RuntimeError: strategy gave up"),
+        ("sys.exit", "failed at node 2, rank 2: SystemExit: 0", "SystemExit: 0"),
+        ("exit 0", "failed at node 2, rank 2: PeerLost: rank 2 is gone", "PeerLost: rank 2 is gone or stuck ("),
+        ("kill", "(local_rank: 2)", ""),
     ],
 )
 def test_a_failure_ends_the_job_names_the_culprit_and_is_recorded(
     how: str, told: str, recorded: str, place: Workplace
 ) -> None:
-    place.write("c.json", config(strategy={"class": "mine.Breaks", "params": {"how": how}}))
-    job = start("--nproc_per_node=4")
+    place.write("c.json", config(nodes=3, strategy=spec("mine.Breaks", how=how, node=2)))
+    job = start("--nproc_per_node=3")
     output = finish(job)
     assert job.returncode == 1
     assert told in output
@@ -118,9 +118,9 @@ def test_a_failure_ends_the_job_names_the_culprit_and_is_recorded(
     message = record["error"]["message"]
     assert message.startswith(recorded)
     if how == "kill":
-        assert "rank 3 is gone" in message
+        assert "rank 2 is gone" in message
     else:
-        assert (record["error"]["node"], record["error"]["rank"]) == (3, 3)
+        assert (record["error"]["node"], record["error"]["rank"]) == (2, 2)
 
 
 @pytest.mark.parametrize(
@@ -170,17 +170,17 @@ def test_torchrun_trains_again_only_the_runs_of_an_earlier_revision(place: Workp
     assert [run.revision for run in gossipsim.load("wf").runs] == [REVISION] * 2
 
 
-@pytest.mark.parametrize(("transport", "new"), [("gloo", ()), ("shared", ("--new",))])
+@pytest.mark.parametrize(("transport", "ranks", "new"), [("gloo", 3, ()), ("shared", 2, ("--new",))])
 def test_dead_ranks_are_restarted_and_resume(
-    transport: str, new: tuple[str, ...], place: Workplace, monkeypatch: pytest.MonkeyPatch
+    transport: str, ranks: int, new: tuple[str, ...], place: Workplace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Twice in one run: the job succeeds, with the bytes of a run to which nothing happened."""
     monkeypatch.setenv("GOSSIPSIM_TRANSPORT", transport)
     content = config(**LEARNER | {"strategy": "mine.Falls"})
-    content["trainer"]["params"] |= {"steps": 30, "checkpoint_every": 4}
+    content["trainer"]["params"] |= {"steps": 22, "checkpoint_every": 4, "eval_every": 6}
     assert place.run(content | {"workflow": "alone"}).code == 0
     place.write("c.json", content)
-    job = start("--nproc_per_node=4", "--max-restarts=2", after=new)
+    job = start(f"--nproc_per_node={ranks}", "--max-restarts=2", after=new)
     output = finish(job)
     assert job.returncode == 0, output
     assert "resuming from step 8" in output
@@ -189,16 +189,16 @@ def test_dead_ranks_are_restarted_and_resume(
     same_bytes(Path("alone/exp_0001"), Path("wf/exp_0001"))
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize(("number", "ranks"), [(signal.SIGINT, 3), (signal.SIGTERM, 2)])
 def test_signal_stops_the_job_at_a_resumable_round(
-    number: signal.Signals, place: Workplace, monkeypatch: pytest.MonkeyPatch
+    number: signal.Signals, ranks: int, place: Workplace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     content = config(**LEARNER | {"strategy": "mine.Slow"})
-    content["trainer"]["params"] |= {"steps": 60, "checkpoint_every": "1h"}
+    content["trainer"]["params"] |= {"steps": 60, "checkpoint_every": "1h", "eval_every": 30}
     assert place.run(content | {"workflow": "alone"}).code == 0
     place.write("c.json", content)
     monkeypatch.setenv("PAUSE", "0.1")
-    job = start("--nproc_per_node=4")
+    job = start(f"--nproc_per_node={ranks}")
     deadline = time.monotonic() + TIMEOUT
     while not list(place.folder.glob("wf/**/steps.jsonl")) and time.monotonic() < deadline:
         time.sleep(0.1)
@@ -208,5 +208,5 @@ def test_signal_stops_the_job_at_a_resumable_round(
     assert [record["status"] for record in place.records()] == ["interrupted"], output
     assert len(list(place.folder.glob("wf/**/checkpoint/step_*.pt"))) == 1
     monkeypatch.delenv("PAUSE")
-    assert "resuming from step" in place.run(content, "--resume", processes=2).out
+    assert "resuming from step" in place.run(content, "--resume", processes=4 - ranks).out
     same_bytes(Path("alone/exp_0001"), Path("wf/exp_0001"))

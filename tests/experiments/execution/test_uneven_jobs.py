@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from tests import warm
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("transport", ["shared", "gloo"])]
+pytestmark = pytest.mark.slow
 
 SCRIPT = """
 import os, signal, sys, time
@@ -77,24 +77,28 @@ def run_job(folder, transport, moment, rank, **variables):
     return statuses, output.count("returned")
 
 
-@pytest.mark.parametrize("signals", ["SIGTERM SIGTERM", "SIGHUP"])
+@pytest.mark.parametrize(("transport", "signals"), [("gloo", "SIGTERM SIGTERM"), ("shared", "SIGHUP")])
 def test_signal_in_the_first_round_saves_that_round(transport, signals, tmp_path):
     assert run_job(tmp_path, transport, "3", rank=1, SIGNALS=signals) == (["interrupted"], 0)
     assert [int(path.stem.removeprefix("step_")) for path in tmp_path.rglob("step_*.pt")] == [10]
 
 
-@pytest.mark.parametrize(("moment", "rank", "seeds"), [("30", 1, "2"), ("30", 0, "1"), ("between", 0, "2")])
+@pytest.mark.parametrize(
+    ("transport", "moment", "rank", "seeds"),
+    [("gloo", "30", 1, "2"), ("shared", "30", 0, "1"), ("shared", "between", 0, "2")],
+)
 def test_signal_after_the_last_poll_stops_the_job(transport, moment, rank, seeds, tmp_path):
     assert run_job(tmp_path, transport, moment, rank, SEEDS=seeds) == (["complete"], 0)
 
 
-@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize(("transport", "rank"), [("shared", 0), ("gloo", 1)])
 def test_round_that_outlasts_the_time_to_stop_is_not_a_failure(transport, rank, tmp_path):
     outcome = run_job(tmp_path, transport, "1", rank, PAUSE="2", TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1")
     assert outcome == (["interrupted"], 0)
     assert not list(tmp_path.rglob("step_*.pt"))
 
 
+@pytest.mark.parametrize("transport", ["shared", "gloo"])
 def test_rank_may_lag_by_more_than_the_timeout(transport, tmp_path):
     assert run_job(tmp_path, transport, "never", rank=1, PAUSE="1.2", SEEDS="1", GOSSIPSIM_TIMEOUT="8") == (
         ["complete"],
@@ -102,12 +106,12 @@ def test_rank_may_lag_by_more_than_the_timeout(transport, tmp_path):
     )
 
 
-def test_second_interrupt_arrives_as_sigterm_and_ends_the_job_at_once(transport, tmp_path):
-    assert run_job(tmp_path, transport, "3", rank=0, SIGNALS="SIGINT SIGTERM") == (["interrupted"], 0)
+def test_second_interrupt_arrives_as_sigterm_and_ends_the_job_at_once(tmp_path):
+    assert run_job(tmp_path, "gloo", "3", rank=0, SIGNALS="SIGINT SIGTERM") == (["interrupted"], 0)
     assert not list(tmp_path.rglob("step_*.pt"))
 
 
-@pytest.mark.parametrize("survivor", [0, 1])
+@pytest.mark.parametrize(("transport", "survivor"), [("shared", 0), ("gloo", 1)])
 def test_rank_that_is_killed_within_a_long_round_fails_the_run(transport, survivor, tmp_path):
     variables = {"KILLS_OTHER": "", "LOCAL_WORLD_SIZE": "2", "PAUSE": "9", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "2"}
     assert run_job(tmp_path, transport, "1", survivor, **variables) == (["failed"], 0)
