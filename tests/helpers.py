@@ -8,6 +8,7 @@ A test can avoid these costs:
     a whole run, for a few rounds of a strategy    tests.strategies.rounds
     reports, plots                                 the fixtures `place` and `blank_plots`
     new ranks per run                              tests.laws.grids.check_layout, tests.mixing.threads
+    a full product of parameters                   tests.covering
     hooks that outlast a test                      tests.warm.elsewhere
 """
 

@@ -12,53 +12,53 @@ permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }} # a push does not cancel the slow tests
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }} # a push does not cancel the release tests
   cancel-in-progress: true
 
 jobs:
   tests:
-    name: Python ${{ matrix.python }}
+    name: All fast and slow tests
     runs-on: ubuntu-latest
-    timeout-minutes: 150
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.14", "3.15"]
+    container:
+      image: python:3.14-bookworm # .ci/run installs packages of Debian
+      options: --privileged --shm-size=12g # tests make network namespaces, and keep their files in memory
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # .ci/installed clones it
+      - name: Run all checks
+        run: git config --global --add safe.directory '*' && .ci/run
+
+  quick:
+    name: The locked packages on Python 3.15
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
       - name: Install the locked packages
         run: |
           python -m venv .venv
           . .venv/bin/activate
           pip install uv
           uv pip install --require-hashes -r requirements/lock.txt
-          echo "$PWD/.venv/bin" >> "$GITHUB_PATH"
+          uv pip install --no-deps -e .
       - name: Install LaTeX
         run: sudo apt-get update -qq && sudo apt-get install -y -qq --no-install-recommends texlive-latex-recommended
-      - name: Install gossipsim
-        run: uv pip install --no-deps -e .
       - name: Check style, types, the fast tests and the main job
-        timeout-minutes: 60
         run: .ci/quick
-      - name: Check the results of all releases
-        run: pytest -m slow tests/stored/test_releases.py
-        env:
-          TEST_FORBID_SKIPS: "1"
 
-  slow:
-    name: All slow cases, part ${{ matrix.part }}
+  release:
+    name: Papers at full size and soak tests
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
     timeout-minutes: 150
-    strategy:
-      fail-fast: false
-      matrix:
-        part: [1, 2, 3, 4]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -72,15 +72,12 @@ jobs:
           . .venv/bin/activate
           pip install uv
           uv pip install --require-hashes -r requirements/lock.txt
+          uv pip install --no-deps -e .
           echo "$PWD/.venv/bin" >> "$GITHUB_PATH"
-      - name: Install LaTeX
-        run: sudo apt-get update -qq && sudo apt-get install -y -qq --no-install-recommends texlive-latex-recommended
-      - name: Install gossipsim
-        run: uv pip install --no-deps -e .
-      - name: Run the slow tests
+      - name: Run the tests
         run: |
           python -c 'import gossipsim; gossipsim.tasks.MNISTSupervisedTask()' # downloads it
-          pytest -m slow --all-cases --part=${{ matrix.part }}/4 -n 3 --dist worksteal
+          pytest -m release -n auto --dist worksteal
         env:
           GOSSIPSIM_DATA: ${{ github.workspace }}/data
 
