@@ -10,7 +10,7 @@ import gossipsim as gs
 from tests import warm
 from tests.api.example_scripts import SCRIPTS, shorten_mnist
 
-pytestmark = pytest.mark.slow
+SPLITS = {"lstm": "val", "gcn": "test", "backbone": "test"}
 
 
 def load_script(name, *, has_gpu=False):
@@ -19,15 +19,41 @@ def load_script(name, *, has_gpu=False):
         return runpy.run_path(str(SCRIPTS / f"{name}.py"))
 
 
-@pytest.mark.parametrize(("name", "split"), [("lstm", "val"), ("gcn", "test"), ("backbone", "test")])
-def test_one_node_equals_the_loop_and_four_nodes_learn(name, split):
+def shorten_runs(monkeypatch):
+    train = gs.train
+    monkeypatch.setattr(gs, "train", lambda *args, **options: train(*args, **options | {"epochs": 1}))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SPLITS)
+def test_one_node_equals_the_loop(name):
     script = load_script(name)
-    (alone,), (together,) = (script["decentralized"](nodes).runs for nodes in (1, 4))
-    assert alone.last[f"{split}_loss"] == pytest.approx(script["loop"](), rel=1e-5)
+    (alone,) = script["decentralized"](1).runs
+    assert alone.last[f"{SPLITS[name]}_loss"] == pytest.approx(script["loop"](), rel=1e-5)
     torch.testing.assert_close(alone.model().state_dict(), script["model"].state_dict())
-    assert together.last[f"{split}_accuracy"] > 0.85
 
 
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("lstm", marks=pytest.mark.release),
+        *(pytest.param(name, marks=pytest.mark.slow) for name in ("gcn", "backbone")),
+    ],
+)
+def test_four_nodes_learn(name):
+    (run,) = load_script(name)["decentralized"](4).runs
+    assert run.last[f"{SPLITS[name]}_accuracy"] > 0.85
+
+
+@pytest.mark.slow
+def test_vae_lowers_its_loss_and_reports_its_parts(monkeypatch):
+    shorten_runs(monkeypatch)
+    (run,) = load_script("vae")["decentralized"](1).runs
+    assert run.last["test_loss"] < run.history[0]["test_loss"]
+    assert run.last["train_loss"] == pytest.approx(run.last["train_reconstruction"] + run.last["train_kl"])
+
+
+@pytest.mark.release
 def test_vae_reaches_the_bound_of_its_loop():
     """The two draw other random numbers. Four nodes take a quarter of the steps, and beat independent pixels."""
     script = load_script("vae")
@@ -38,19 +64,20 @@ def test_vae_reaches_the_bound_of_its_loop():
     assert last["train_loss"] == pytest.approx(last["train_reconstruction"] + last["train_kl"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["backbone", "gcn", "lstm", "mnist", "vae"])
 def test_script_runs_on_a_gpu(name, gpu, request, monkeypatch):
     """Four nodes take a few steps."""
     if name == "mnist":
         shorten_mnist(request.getfixturevalue("data_root"), 256, monkeypatch, test_count=32)
-    train = gs.train
-    monkeypatch.setattr(gs, "train", lambda *args, **options: train(*args, **options | {"epochs": 1}))
+    shorten_runs(monkeypatch)
     (run,) = load_script(name, has_gpu=True)["decentralized"]().runs
     assert run.status == "complete", run.error
     assert run.timing[0]["device"] == "cuda:0"
     assert run.last["train_loss"] < run.history[0]["train_loss"]
 
 
+@pytest.mark.slow
 def test_mnist_trains_under_torchrun(data_root, monkeypatch):
     shorten_mnist(data_root, 6_000, monkeypatch, test_count=500)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")

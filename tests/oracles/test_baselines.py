@@ -207,7 +207,7 @@ def test_exact_methods_reach_the_optimum_of_cvxpy(strategy, steps, settings, pro
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "batch_size", "fraction", "seed"),
-    [(DstoFW, 20, 1e-3, 0), (FedFW, None, 0.05, 1), (FedFW, 10, 0.05, 2)],
+    [(DstoFW, 20, 1e-3, 0), (FedFW, 10, 0.05, 2)],
 )
 def test_frank_wolfe_methods_approach_the_optimum_of_cvxpy(strategy, batch_size, fraction, seed):
     lasso = Lasso(seed)

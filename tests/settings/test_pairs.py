@@ -1,10 +1,11 @@
-"""Two options of `train` and `minimize` hold together, or a refusal names one of them.
+"""Any two options of `train` and `minimize` hold together, or a refusal names one of them.
 
-Few calls cover the pairs, since each has many options. A strategy meets every switch, but only some of the optimizers,
-graphs, compressors, links and attacks.
+Few calls cover all pairs, since each has many options. A call that runs is checked without a reference: its metrics,
+its work, and that it resumes to the same bits. If a call is refused, the options that the refusal names are tried in
+calls of their own, and the others without them.
 
-A call that runs is checked without a reference: its metrics, its work, and that it resumes to the same bits. If a call
-is refused, the options that the refusal names are tried in calls of their own, and the others without them.
+That search takes hundreds of runs, so it is a check for releases. Its short version has one call per strategy, with as
+many options as hold together.
 """
 
 import io
@@ -91,22 +92,16 @@ def is_expressible(options):
     return not options.keys() & SERVER_OPTIONS or options.get("strategy") in SERVERS
 
 
-def is_required(pair):
-    """Whether some call must have this pair."""
-    options = dict(pair)
-    return "strategy" not in options or ("on" in options.values() and is_expressible(options))
-
-
 def list_pairs(options):
     return set(itertools.combinations(sorted(options.items()), 2))
 
 
 def cover_pairs(factors):
-    """Calls that have each required pair. Each starts with an open pair, and adds the levels that close most."""
+    """Calls that have each pair at least once. Each starts with an open pair, and adds the levels that close most."""
     rng = random.Random(0)
     items = [(factor, level) for factor, levels in factors.items() for level in levels]
     pairs = [(a, b) for a, b in itertools.combinations(sorted(items), 2) if a[0] != b[0]]
-    open_pairs = set(filter(is_required, pairs))
+    open_pairs = {pair for pair in pairs if "strategy" not in dict(pair) or is_expressible(dict(pair))}
     while open_pairs:
         options = dict(rng.choice(sorted(open_pairs)))
         if not is_expressible(options):
@@ -312,7 +307,34 @@ CALLS = [
 ]
 
 
+def list_first_calls():
+    """The first call of each strategy, which has the most options."""
+    calls = {}
+    for api, options, _ in (case.values for case in CALLS):
+        if "strategy" in options:
+            calls.setdefault((api, options["strategy"]), options)
+    return [pytest.param(api, options, id=f"{api}-{strategy}") for (api, strategy), options in calls.items()]
+
+
+RESUMED_ON_TWO_PROCESSES = ("CHOCO", "SCAFFOLD", "dispfl")
+
+
 @pytest.mark.slow
+@pytest.mark.parametrize(("api", "options"), list_first_calls())
+def test_strategy_holds_with_all_options_that_no_refusal_names(api, options, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    while (outcome := call(api, options, "whole")).run is None:
+        named = [factor for factor in find_named_factors(options, outcome.messages) if factor != "strategy"]
+        assert named, (options, outcome.messages)
+        options = {factor: level for factor, level in options.items() if factor != named[0]}
+    assert outcome.run.status == "complete", (options, outcome.run.error)
+    check_metrics(api, options, outcome.run)
+    check_work(options, outcome.run)
+    processes = 2 if options["strategy"] in RESUMED_ON_TWO_PROCESSES else 1
+    check_resume(api, options, outcome.run, "resumed", monkeypatch, processes)
+
+
+@pytest.mark.release
 @pytest.mark.parametrize(("api", "options", "pairs"), CALLS)
 def test_options_hold_together_or_are_refused_by_name(api, options, pairs, tmp_path, monkeypatch, record_property):
     monkeypatch.chdir(tmp_path)
