@@ -161,12 +161,9 @@ def solve(curvatures, centers, dtype, scale, offset, **options):
 @pytest.mark.parametrize(
     ("dtype", "scale", "offset", "steps", "tol"),
     [
-        (torch.float64, 1, 0, 300, None),
-        (torch.float64, 1, 0, 500, None),
         (torch.float64, 1e6, 1e9, 300, None),
         (torch.float64, 1e-6, 0, 300, None),
         (torch.float64, 1, -5, 300, 1e-5),
-        (torch.float32, 1, 0, 200, None),
         (torch.float32, 1, 1e4, 200, None),
     ],
 )

@@ -259,12 +259,22 @@ def count_claims(methods, seeds, noise, trials, lead=0.0):
     return counts
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("noise", ["normal", "counts", "diverged", "raised"])
-@pytest.mark.parametrize(("methods", "seeds"), [(2, 2), (2, 10), (3, 3), (4, 5), (7, 2), (7, 10)])
-def test_equal_methods_get_at_most_five_percent_false_claims(methods, seeds, noise):
+def check_false_claims(methods, seeds, noise):
     counts = count_claims(methods, seeds, noise, trials=300)
     assert max(counts.values()) <= stats.binom.ppf(0.999, 300, 0.05), counts  # 0.1% for each of 120 counts
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("methods", "seeds", "noise"), [(2, 2, "normal"), (3, 3, "diverged"), (7, 2, "counts")])
+def test_equal_methods_get_at_most_five_percent_false_claims(methods, seeds, noise):
+    check_false_claims(methods, seeds, noise)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("noise", ["normal", "counts", "diverged", "raised"])
+@pytest.mark.parametrize(("methods", "seeds"), [(2, 2), (2, 10), (3, 3), (4, 5), (7, 2), (7, 10)])
+def test_false_claims_stay_rare_for_all_sizes_and_kinds_of_noise(methods, seeds, noise):
+    check_false_claims(methods, seeds, noise)
 
 
 @pytest.mark.slow

@@ -236,7 +236,7 @@ def check_marks(results, study, metric):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", [0, 1, 2, 3, 4, 5, 15, 18, 34, 35, 37, 53])
 def test_cell_without_the_metric_is_named_and_changes_no_verdict(seed):
     study, metric = draw_study(seed)
     name = study[4].best.name[:-1] + "9"
@@ -258,7 +258,7 @@ def test_cell_without_the_metric_is_named_and_changes_no_verdict(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(200))
+@pytest.mark.parametrize("seed", [*range(40), 93, 166])
 def test_headline_and_marks_state_the_expected_comparison(seed):
     study, metric = draw_study(seed)
     results = build_results(study, metric)

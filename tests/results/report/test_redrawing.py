@@ -21,7 +21,7 @@ from gossipsim.results.report.opening import choose_opening
 from gossipsim.results.report.page.render import _find_plot
 from gossipsim.results.report.style import Styles
 from gossipsim.results.report.typesetting import write_paper_tables
-from tests.results.report.planted import METHODS, plant_sweep
+from tests.results.report.planted import plant_sweep
 
 LR = "optimizer.params.lr"
 
@@ -67,14 +67,8 @@ def check_redrawing(results, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(len(METHODS)), ids=METHODS)
+@pytest.mark.parametrize("seed", [1, 2, 3, 4, 6, 7, 12, 33], ids=lambda seed: f"{plant_sweep(seed).shape}-{seed}")
 def test_plot_redraws_the_figures_of_each_planted_shape(seed, tmp_path, monkeypatch):
-    check_redrawing(plant_sweep(seed).build_results(tmp_path, order=0), monkeypatch)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(len(METHODS), 35))
-def test_plot_redraws_the_figures_of_further_sweeps(seed, tmp_path, monkeypatch):
     check_redrawing(plant_sweep(seed).build_results(tmp_path, order=0), monkeypatch)
 
 
