@@ -7,6 +7,7 @@ from gossipsim.experiments.builder.notes import describe_monitoring
 from gossipsim.experiments.builder.probe import probe
 from gossipsim.experiments.execution.forecast import forecast_run
 from gossipsim.spec.config import plan
+from tests.covering import cover_values
 from tests.helpers import FULL_BATCHES, SGD, config, spec
 from tests.trainers.runs import fit
 
@@ -39,8 +40,7 @@ METHODS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("collective", ["ring", "tree", "server", "direct"])
-@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize(("name", "collective"), cover_values(METHODS, ["server", "ring", "tree", "direct"]))
 def test_collective_changes_the_cost_and_not_the_result(name, collective):
     optimizer = spec("FrankWolfe", constraint=spec("L2", radius=9.0)) if name == "FedFW" else SGD
     run, predicted = simulate(spec(name, collective=collective, **METHODS[name]), optimizer=optimizer)

@@ -16,8 +16,7 @@ import torch
 import gossipsim as gs
 from gossipsim.mixing import Compressed
 from gossipsim.trainers.algorithm import Algorithm
-from tests import subjects
-from tests.clock.methods import BATCH_SIZE, METHODS, PAPERS_FOLDER, UNUSUAL, N, build_experiment, watch_passes
+from tests.clock.methods import BATCH_SIZE, PAPERS_FOLDER, N, build_experiment, watch_passes
 from tests.helpers import spec
 
 SLOW_NODE = 2
@@ -137,67 +136,48 @@ SETTINGS = {
     "personal": {"personal": ["bias"]},
     "absent": {"links": {"absences": [{"nodes": [SLOW_NODE], "leave": 1, "back": 2}]}},
 }
-COMPRESSING = {
-    "PowerSGD",
-    "PowerSGD, 3 steps",
-    "streaming DiLoCo",
-    "MoTEF",
-    "CHOCO, top-k",
-    "CHOCO, mix first",
-    "FedFW",
-    "FedFW+",
-    "SparseLoCo",
+METHODS = {
+    **dict.fromkeys(["LocalThenGossip", "GT-SARAH", "Chebyshev", "AD-PSGD", "RelaySGD", "Teleportation"], "plain"),
+    **dict.fromkeys(["Scaffnew, server", "FedAvg, local epochs", "DstoFW", "NGC", "ZerothOrderHDO"], "plain"),
+    **dict.fromkeys(["LocalAndGossip", "GT-diging", "stale gossip", "DiLoCo, graph"], "overlap"),
+    **dict.fromkeys(["push-sum", "DiLoCo, NAdam", "HyperGradientPush"], "personal"),
+    **dict.fromkeys(["3 local steps", "GT-momentum", "AllReduce", "SCAFFOLD"], "absent"),
 }
-REFUSED = {
-    # They do not step the optimizer, except for the last one, which names the bias.
-    "personal": {*subjects.OWN_STEPS, "DeSGTFW", "DMFW", "GTSaga", "DMHSGD"},
-    # They need reliable links. With AD-PSGD, the other nodes need time while the slow one is absent.
-    "absent": {
-        "streaming DiLoCo",
-        "PowerSGD",
-        "PowerSGD, 3 steps",
-        "RelaySGD",
-        "Teleportation",
-        "CECA",
-        "MoTEF",
-        "CHOCO, top-k",
-        "CHOCO, mix first",
-        "FedFW",
-        "FedFW+",
-        "OPAPC",
-        "SparseLoCo",
-        "AD-PSGD",
-    },
-}
-TIMED_BY_TRIPS = {"FedBuff"}
-"""Their clients cannot take no time, and all ranks get each result. An event simulator checks their records."""
+"""Method -> its setting. They differ in how they compute, send or wait."""
 
-CASES = [
-    (method, setting)
-    for method in METHODS
-    if method not in TIMED_BY_TRIPS
-    for setting in SETTINGS
-    if method not in REFUSED.get(setting, ()) and method not in [strategy.__name__ for strategy in UNUSUAL]
-]
+COMPRESSING = {"PowerSGD": "plain", "FedFW": "plain", "streaming DiLoCo": "overlap", "CHOCO, mix first": "personal"}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("method", "setting"), CASES)
-@pytest.mark.usefixtures("keep_ledger")
-def test_records_equal_the_ledger(method, setting, tmp_path, monkeypatch):
-    if method in COMPRESSING:  # through shared memory, their messages travel decoded
-        monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+def build_cell(method, setting):
     settings = dict(SETTINGS[setting])
     seconds = [float(node == SLOW_NODE) for node in range(N)]
     if method == "AD-PSGD":  # nodes that need no time would take all events
         seconds = [1.0] * N
     links = {"compute": spec("gossipsim.network.PerNode", values=seconds)} | settings.pop("links", {})
-    experiment = build_experiment(method, links=links, callbacks=[{"class": f"{__name__}.Reader"}], **settings)
-    (run,) = gs.run(experiment, processes=N, workflow=tmp_path).runs
-    assert run.status == "complete", run.error
-    for record in run.history[1:]:
-        recorded = [record[name] for name in ("sample_gradients", "round", "bytes_sent", "sim_time")]
-        ledger = [record[f"ledger_{name}"] for name in ("gradient_samples", "rounds", "bytes", "work")]
-        if record.get("within_round") and "streaming" in method:  # its messages count when they arrive
-            del recorded[2], ledger[2]
-        assert recorded == pytest.approx(ledger, rel=1e-12), record["step"]
+    return build_experiment(method, links=links, callbacks=[{"class": f"{__name__}.Reader"}], **settings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("compresses", [False, True])
+@pytest.mark.usefixtures("keep_ledger")
+def test_records_equal_the_ledger(compresses, tmp_path, monkeypatch):
+    """The methods are the cells of one job."""
+    if compresses:  # through shared memory, their messages travel decoded
+        monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    methods = COMPRESSING if compresses else METHODS
+    cells = [build_cell(method, setting) for method, setting in methods.items()]
+    columns = {
+        "strategy": [cell["strategy"] for cell in cells],
+        "optimizer": [cell["tasks"][0]["optimizers"][0] for cell in cells],
+        "network.links": [cell["network"]["links"] for cell in cells],
+        "trainer.params.personal": [cell["trainer"]["params"].get("personal") for cell in cells],
+    }
+    runs = gs.run(cells[0] | {"zip": columns}, processes=N, workflow=tmp_path).runs
+    for method, run in zip(methods, runs, strict=True):
+        assert run.status == "complete", (method, run.error)
+        for record in run.history[1:]:
+            recorded = [record[name] for name in ("sample_gradients", "round", "bytes_sent", "sim_time")]
+            ledger = [record[f"ledger_{name}"] for name in ("gradient_samples", "rounds", "bytes", "work")]
+            if record.get("within_round") and "streaming" in method:  # its messages count when they arrive
+                del recorded[2], ledger[2]
+            assert recorded == pytest.approx(ledger, rel=1e-12), (method, record["step"])

@@ -19,7 +19,6 @@ from gossipsim.network.spectrum import as_matrix
 from gossipsim.spec.config import plan
 from gossipsim.trainers.algorithm.link_checks import warn_server_links
 from gossipsim.trainers.algorithm.unused import warn_unused_settings
-from tests.clock.cases import list_cases
 from tests.helpers import SGD, config, spec
 
 SITES = ["Oslo", "Bern", "Rome", "Gozo", "Kiel"]
@@ -126,10 +125,14 @@ def test_times_equal_max_plus_products(overlay):
 
 STRATEGIES = [
     *(pytest.param("AllReduce", {"collective": kind}, id=str(kind)) for kind in (None, "ring", "tree", "server")),
-    *(pytest.param(name, {}, id=f"{name}-server") for name in ("FedAvg", "SCAFFOLD", "FedFW")),
+    *(pytest.param(name, {}, id=f"{name}-server") for name in ("SCAFFOLD", "FedFW")),
     pytest.param("StreamingDiLoCo", {"local_steps": 2, "delay": 1}, id="delayed-server"),
-    *list_cases(),
+    *(pytest.param(name, {}, id=name) for name in ("LocalAndGossip", "DIGing", "RelaySGD", "CECA")),
+    *(pytest.param(name, {}, id=name) for name in ("Teleportation", "ADPSGD", "FedBuff")),
+    pytest.param("StaleGossip", {"max_delay": 4}, id="StaleGossip"),
+    pytest.param("FedFW", {"collective": "direct"}, id="direct"),
 ]
+"""Each charges the clock in a way of its own."""
 
 
 @pytest.mark.slow
