@@ -23,6 +23,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.world import World
 from gossipsim.world.processes import single_thread_mode
 from gossipsim.world.transport import Transport
+from tests import warm
 from tests.helpers import with_params
 
 TINY_GPT = {"class": "gossipsim.models.GPT", "params": {"width": 8, "layers": 1, "heads": 2}}
@@ -113,7 +114,8 @@ def test_ranks_divides_each_cost_by_that_of_the_same_turn(monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("side", ["gossipsim", "ring", "DDP"])
-def test_each_side_of_ranks_runs_under_torchrun(side: str) -> None:
+def test_each_side_of_ranks_runs_under_torchrun(side: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ranks, "subprocess", warm)
     cost = ranks._launch(2, side, "mlp", (2, 4))
     assert math.isfinite(cost.seconds)
     assert min(cost.first_mb, cost.other_mb) > 50

@@ -1,4 +1,4 @@
-"""State that only a new interpreter shows: the allocator, audit hooks, first imports, and process groups."""
+"""State that only a process of its own shows: the allocator, audit hooks, first imports, and process groups."""
 
 import os
 import subprocess
@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests import warm
 from tests.world.ranks import free_port
 
 pytestmark = pytest.mark.slow
@@ -68,6 +69,8 @@ assert gs.train(Net, data, nodes=2, steps=2, engine="loop", processes="auto").ru
 
 RANKS = """
 import torch.distributed as dist
+count_mappings = lambda: open("/proc/self/maps").read().count("memfd:gossipsim")
+inherited = count_mappings()
 expected = train(Net)
 dist.init_process_group("gloo")
 for _ in range(2):
@@ -90,7 +93,7 @@ assert torch.equal(results.model().weight, wrapped.module.weight)
 del wrapped
 dist.destroy_process_group()
 assert train(Net) == expected
-assert "memfd:gossipsim" not in open("/proc/self/maps").read()
+assert count_mappings() <= inherited
 print("finished")
 """
 
@@ -100,7 +103,8 @@ def run_script(folder, text, *launcher, **variables):
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), **variables}
     environment.pop("TORCHINDUCTOR_CACHE_DIR", None)
     command = [sys.executable, *launcher, "script.py"]
-    job = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=400, check=False)
+    run = warm.run if launcher else subprocess.run
+    job = run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=400, check=False)
     assert job.returncode == 0, job.stderr
     return job.stdout + job.stderr
 

@@ -43,8 +43,9 @@ def fresh_modules(folder: Path) -> Iterator[None]:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.usefixtures("fresh_modules")
-def test_generated_tests_pass(folder: Path, kind: str) -> None:
+def test_generated_tests_pass(folder: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """They run the experiment and the laws."""
+    monkeypatch.setattr("gossipsim.results.report.build", lambda results, **_: results.directory)
     file = folder / f"test_fresh_made_{kind}.py"
     options = ["-q", "-p", "no:cacheprovider", "-p", "no:xdist", "-c", "/dev/null", "--rootdir", str(folder)]
     assert len(re.findall(r"^def test_", file.read_text(), re.MULTILINE)) >= 3
