@@ -130,10 +130,12 @@ def reduce_within_a_round(gpu: torch.device) -> None:
 
 
 def list_cases(group_kind: str) -> list[str]:
-    """All cases on each backend. How the group was made matters only to the exchanges and the collectives."""
-    if group_kind in ("nccl", "gloo"):
+    """All cases through NCCL, and each kind of message through gloo. The others differ only in their groups."""
+    if group_kind == "nccl":
         return list(CASES)
-    return ["gossip", "all-reduce", "local steps"]
+    if group_kind == "gloo":
+        return ["gossip", "all-reduce", "local steps", "CHOCO"]
+    return ["gossip", "all-reduce"] if group_kind == "subgroup" else ["gossip"]
 
 
 def run_rank(group_kind: str) -> None:

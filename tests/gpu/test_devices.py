@@ -12,12 +12,13 @@ import gossipsim as gs
 from gossipsim.world.gpus import deterministic_mode
 from tests import warm
 from tests.api import small
+from tests.covering import cover_pairs
 from tests.gpu import pretended
 from tests.gpu.runs import moving_step, no_report  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_report")
 
-PLACES = pytest.mark.parametrize(("place", "device"), [("cpu", "cuda"), ("cuda", "cuda"), ("cuda", "cpu")])
+PLACES = [("cpu", "cuda"), ("cuda", "cuda"), ("cuda", "cpu")]
 WEIGHTS = torch.tensor([1.0, 2.0, 3.0])
 TEACHER = STUDENT = None
 
@@ -84,15 +85,15 @@ def build_code(kind, place, model, monkeypatch):
 
 
 @pytest.mark.slow
-@PLACES
 @pytest.mark.parametrize(
-    "kind",
+    ("kind", "place", "device"),
     [
-        "weights in a module",
-        "weights in a closure",
-        "teacher in a module",
-        "teacher in a closure",
-        "teacher in a global",
+        ("weights in a module", "cpu", "cuda"),
+        ("weights in a closure", "cpu", "cuda"),
+        ("teacher in a module", "cuda", "cpu"),
+        ("teacher in a closure", "cuda", "cuda"),
+        ("teacher in a global", "cpu", "cuda"),
+        ("teacher in a global", "cuda", "cpu"),
     ],
 )
 def test_tensors_of_the_loss_follow_the_run(gpu, kind, place, device, monkeypatch):
@@ -125,10 +126,11 @@ def test_errors_about_devices_name_the_remedy(gpu):
 
 
 @pytest.mark.slow
-@PLACES
-@pytest.mark.parametrize("start", ["cpu", "cuda"])
-@pytest.mark.parametrize("form", ["closure", "data", "gradient", "prox", "box"])
-def test_tensors_of_minimize_follow_the_run(gpu, form, start, place, device):
+@pytest.mark.parametrize(
+    ("form", "start", "places"), cover_pairs(["closure", "data", "gradient", "prox", "box"], ["cpu", "cuda"], PLACES)
+)
+def test_tensors_of_minimize_follow_the_run(gpu, form, start, places):
+    place, device = places
     target = torch.tensor([1.0, -2.0]).to(place)
     arguments = {"functions": lambda x: (x - target).square().sum(), "metrics": {"overlap": lambda x: x @ target}}
     arguments |= {

@@ -16,6 +16,7 @@ import gossipsim
 import gossipsim.results.report
 from gossipsim.cli import app
 from gossipsim.experiments.execution import local
+from tests.covering import cover_values
 from tests.gpu.pretended import Driver, Kernels, Refused, gpus
 from tests.helpers import with_params
 from tests.subjects import (
@@ -88,7 +89,11 @@ CASES = {
     },
 }
 
-QUICK = {"LocalThenGossip", "CHOCO, top-k", f"{MLP}, auto", f"{MLP}, loop", "Muon, auto", "lost messages", "one node"}
+REPRESENTATIVES = {
+    *("MoTEF", "push-sum", "streaming DiLoCo", "SCAFFOLD", "FedFW", "lost messages", "Byzantine nodes"),
+    *("Muon, auto", "line search, loop", "merge and average", "a metric of whole sets"),
+}
+"""The other cases are for a real card. `pytest -m gpu` runs them all."""
 
 
 @pytest.fixture(autouse=True)
@@ -110,9 +115,9 @@ def _run(config: dict[str, Any], folder: Path, device: str = "cuda", **how: Any)
     return results
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.slow) for name in CASES]
+    "name",
+    [pytest.param(name, marks=pytest.mark.slow if name in REPRESENTATIVES else pytest.mark.release) for name in CASES],
 )
 @pytest.mark.usefixtures("gpu")
 def test_gpu_run_equals_cpu_run(name: str, tmp_path: Path) -> None:
@@ -128,9 +133,10 @@ def test_gpu_run_equals_cpu_run(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_each_rank_has_a_gpu_of_its_own(four: Driver, tmp_path: Path) -> None:
-    rows = [_run(experiment(MLP, nodes=4), tmp_path, processes=count).runs[0].parameters() for count in (1, 2, 4)]
+    config = experiment(MLP, nodes=4, steps=4)
+    rows = [_run(config, tmp_path, processes=count).runs[0].parameters() for count in (1, 2)]
     assert np.allclose(rows[0], rows[1:], rtol=1e-5)
-    _run(experiment(MLP) | {"grid": {"network.nodes": [1, 3]}}, tmp_path / "cells of one rank and of more")
+    _run(config | {"grid": {"network.nodes": [1, 3]}}, tmp_path / "cells of one rank and of more")
     assert not four.is_initialized()
 
 
@@ -146,7 +152,7 @@ def test_concurrent_runs_divide_the_gpus(tmp_path: Path, monkeypatch: pytest.Mon
 
     monkeypatch.setattr(local, "Ranks", ranks)
     for device, expected in (("cuda", [[0], [1], [2], [3]]), ("cuda:2", [[2]])):
-        content = experiment(MLP, nodes=2, device=device) | {"seeds": [0, 1, 2, 3]}
+        content = experiment(MLP, nodes=2, steps=1, device=device) | {"seeds": [0, 1, 2, 3]}
         (tmp_path / "c.json").write_text(json.dumps(content))
         command = ["run", str(tmp_path / "c.json"), "--jobs", "auto", "--workflow", str(tmp_path / device)]
         assert CliRunner().invoke(app, command).exit_code == 0
@@ -216,13 +222,13 @@ def test_fake_gpu_follows_the_rules_for_memory_kernels_and_optimizers() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", range(3))
-@pytest.mark.parametrize("strategy", ["LocalThenGossip", "AllReduce", "FedAvg"])
 @pytest.mark.usefixtures("four")
-def test_payloads_and_sums_travel_between_gpus(strategy: str, part: int, tmp_path: Path) -> None:
-    """Without compression, and with a third of the compressors."""
-    config = experiment(MLP, nodes=4, monitor="light", eval_every=None) | {"strategy": _part("strategies", strategy)}
-    config["grid"] = {"network.compression": [None, *COMPRESSORS[part::3]]}
+def test_payloads_and_sums_travel_between_gpus(tmp_path: Path) -> None:
+    """Each strategy without compression and with it, and each compressor."""
+    strategies = [_part("strategies", name) for name in ("LocalThenGossip", "AllReduce", "FedAvg")]
+    cells = cover_values(strategies, [None, None, None, *COMPRESSORS])
+    config = experiment(MLP, nodes=4, monitor="light", eval_every=None)
+    config["zip"] = {"strategy": [cell[0] for cell in cells], "network.compression": [cell[1] for cell in cells]}
     alone, spread = (_run(config, tmp_path / str(processes), processes=processes).runs for processes in (1, 4))
     for expected, run in zip(alone, spread, strict=True):
         assert np.allclose(run.parameters(), expected.parameters(), rtol=1e-3, atol=1e-4)

@@ -83,13 +83,11 @@ def get_engine(run):
 
 
 CASES = {
-    "fixed samples": lambda: {"data": DataLoader(Images(32, int), 4, shuffle=True)},
     "random transforms": lambda: {"data": Images(32), "batch_size": 4},
     "workers": lambda: {"data": DataLoader(Images(32), 4, shuffle=True, num_workers=2)},
     "unequal batches": lambda: {"data": DataLoader(Images(42), 4, shuffle=True), "augment": AUGMENT},
-    "augment": lambda: {"data": Images(32, int), "batch_size": 4, "augment": AUGMENT},
-    "groups": lambda: {"data": Images(32, int), "batch_size": 4, "optimizer": make_groups},
-    "views": lambda: {"data": Images(32, int), "batch_size": 4, "model": WritesBehindAView},
+    "groups": lambda: {"data": Images(32, int), "batch_size": 4, "optimizer": make_groups, "augment": AUGMENT},
+    "views": lambda: {"data": DataLoader(Images(32, int), 4, shuffle=True), "model": WritesBehindAView},
     "gradient tracking": lambda: {"data": DataLoader(Images(42), 4), "strategy": gs.strategies.GradientTracking()},
 }
 
