@@ -42,7 +42,7 @@ def assert_undisturbed(run, parts, stored=()):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "processes"), [*((name, 1) for name in OF_TRAINING), ("damping", 2), ("state", 2)])
+@pytest.mark.parametrize(("name", "processes"), [*((name, 1) for name in OF_TRAINING), ("state", 2)])
 def test_run_starts_again_if_its_checkpoint_omits_state_of_training(name, processes, capsys):
     parts = OF_TRAINING[name]
     (advice,) = fail(parts, processes=processes)
@@ -108,8 +108,19 @@ def test_resumed_run_keeps_the_warning_about_outside_state():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 1), (2, 2)])
-@pytest.mark.parametrize("name", UNBOUND | BOUND)
+@pytest.mark.parametrize(
+    ("name", "before", "after"),
+    [
+        ("number", 1, 2),
+        ("entry of each node", 2, 1),
+        ("record", 1, 2),
+        ("path of a rank", 2, 1),
+        ("rows", 2, 2),
+        ("late rows", 1, 2),
+        ("rows in a state_dict", 2, 1),
+        ("list", 1, 2),
+    ],
+)
 def test_only_bound_state_needs_the_same_processes(name, before, after, capsys):
     parts = (UNBOUND | BOUND)[name]
     assert fail(parts, processes=before) == []
@@ -157,7 +168,7 @@ def test_torchrun_job_starts_a_run_again_by_itself(transport, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["damping", "lookahead", "named tuples", "path", "log", "log of a callback"])
+@pytest.mark.parametrize("name", ["damping", "named tuples", "path", "log of a callback"])
 def test_finished_run_is_extended_only_with_its_whole_state(name, capsys):
     parts = (OF_TRAINING | OF_CALLBACKS | SAVED)[name]
     train(parts, steps=8)

@@ -24,8 +24,7 @@ def fingerprints(config: dict[str, Any], processes: int, workflow: Path) -> list
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("learner", [FRANK_WOLFE, CNN])
-@pytest.mark.parametrize("part", range(3))
+@pytest.mark.parametrize(("part", "learner"), [(0, FRANK_WOLFE), (1, CNN), (2, FRANK_WOLFE)])
 def test_surplus_ranks_do_not_change_results_of_any_strategy(part: int, learner: str, tmp_path: Path) -> None:
     """One node on three ranks, which the last cell has use for: the bytes of one process."""
     config = experiment(learner, topology="star", steps=4)

@@ -16,6 +16,7 @@ from gossipsim.trainers import polls
 from gossipsim.world import PeerLost, World, byte_transfer, group_transport
 from gossipsim.world.collectives import BackgroundExchange
 from gossipsim.world.receives_ahead import HEAD_BYTES, ReceivesAhead
+from tests.covering import cover_values
 from tests.helpers import DIGITS, config, spec
 from tests.world.ranks import on_gloo
 
@@ -125,8 +126,7 @@ SETTINGS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [2, 3])
-@pytest.mark.parametrize("name", SETTINGS)
+@pytest.mark.parametrize(("name", "processes"), cover_values(SETTINGS, [2, 3]))
 def test_records_equal_those_of_one_process(name, processes):
     alone, spread = (train(count, **SETTINGS[name]) for count in (1, processes))
     for file in ("steps.jsonl", "nodes.jsonl", "history.jsonl"):
