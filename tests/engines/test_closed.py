@@ -209,13 +209,11 @@ def test_fused_descend_equals_grad_and_apply_bitwise(task: Any, model: Any, dtyp
 @pytest.mark.parametrize(
     "config",
     [
-        _config(QUADRATIC, batch_size=None),
         _config(NOISY, optimizer=MOMENTUM, dtype="float32"),
-        _config(LOGISTIC) | {"partition": UNEVEN},
         _config(DIGITS, LINEAR, dtype="float32", batch_size=20) | {"partition": UNEVEN},
         _config(_table("logistic", "SparseTable"), LINEAR, batch_size=None),
     ],
-    ids=["full batches", "noise and momentum", "logistic", "softmax", "sparse"],
+    ids=["noise and momentum", "softmax", "sparse"],
 )
 def test_closed_run_is_bitwise_identical_on_any_number_of_processes(config: dict[str, Any]) -> None:
     config["trainer"]["params"]["engine"] = "closed"

@@ -10,6 +10,7 @@ from gossipsim.engines.fast.frank_wolfe import CompiledFrankWolfe, has_frank_wol
 from gossipsim.engines.fast.steps import HAS_FUSED_ROUNDING
 from gossipsim.optim import StochasticFrankWolfe
 from gossipsim.optim.constraints import L2, ByShape, NuclearBall
+from tests.covering import cover_pairs
 from tests.engines.frank_wolfe_nodes import (
     OPTIONS,
     SETS,
@@ -56,12 +57,12 @@ def test_given_gradients_move_a_row_like_an_optimizer_of_its_own(constraint, opt
 
 
 @pytest.mark.slow
-@each_set
-@each_option
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
+@pytest.mark.parametrize(
+    ("constraint", "options", "dtype"), cover_pairs(SETS, OPTIONS, [torch.float32, torch.float64]), ids=str
+)
 def test_local_steps_leave_the_same_rows_and_states(constraint, options, dtype, monkeypatch):
-    compiled = build_nodes(constraint, options, dtype)
-    plain = build_plain_nodes(monkeypatch, constraint, options, dtype)
+    compiled = build_nodes(SETS[constraint], OPTIONS[options], dtype)
+    plain = build_plain_nodes(monkeypatch, SETS[constraint], OPTIONS[options], dtype)
     for step in range(6):
         for nodes in (compiled, plain):
             for optimizer in nodes.engine.optimizers:

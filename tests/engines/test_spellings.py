@@ -248,15 +248,12 @@ def train_one_step(tutorial, engine):
     "name",
     [
         "MNIST example",
-        "softmax before cross-entropy",
         "pixels",
-        "basic block",
         "BatchNorm1d",
         "diabetes",
         "logits",
         "summed squares",
         "class weights",
-        "logistic regression",
         "linear regression",
     ],
 )

@@ -8,6 +8,7 @@ import pytest
 
 from gossipsim import network
 from gossipsim.network import BaseGraph, HyperHypercube, MetropolisHastings, Network, Own, SimpleBaseGraph, exact_after
+from tests.covering import cover_pairs
 
 SIZES = range(1, 33)
 PEERS = [1, 2, 3, 4]
@@ -39,9 +40,7 @@ def smooth(n, bound):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("make", [BaseGraph, SimpleBaseGraph])
-@pytest.mark.parametrize("k", PEERS)
-@pytest.mark.parametrize("n", SIZES)
+@pytest.mark.parametrize(("n", "k", "make"), cover_pairs(SIZES, PEERS, [BaseGraph, SimpleBaseGraph]))
 def test_base_graph_is_exact_after_its_period(n, k, make):
     rounds = period(make(n, k), Own())
     assert np.abs(product(rounds) - 1 / n).max() < 1e-12

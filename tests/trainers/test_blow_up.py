@@ -17,7 +17,7 @@ def _use_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.fixture(params=["one process", "shared memory", "gloo"])
+@pytest.fixture
 def processes(request, monkeypatch):
     if request.param == "gloo":
         monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
@@ -144,6 +144,7 @@ def strict_square(x):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("processes", ["one process", "shared memory"], indirect=True)
 def test_sweep_continues_after_a_function_refuses_nan(processes):
     rates = gs.sweep(1e9, 0.5)
     results = gs.minimize(

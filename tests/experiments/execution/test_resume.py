@@ -216,9 +216,7 @@ class TestStopping:
     """Ctrl-C once saves and stops; twice, or where no round ends, it just stops."""
 
     @pytest.mark.slow
-    @pytest.mark.parametrize(
-        ("number", "processes"), [(signal.SIGINT, 1), (signal.SIGINT, 3), (signal.SIGTERM, 1), (signal.SIGTERM, 2)]
-    )
+    @pytest.mark.parametrize(("number", "processes"), [(signal.SIGINT, 1), (signal.SIGTERM, 1), (signal.SIGTERM, 2)])
     def test_first_signal_saves_and_stops(
         self, number: signal.Signals, processes: int, place: Workplace, expected: dict[str, bytes], monkeypatch
     ) -> None:

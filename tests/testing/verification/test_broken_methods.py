@@ -46,8 +46,13 @@ def broken(name: str) -> Any:
     }[name]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["BEER", "MoTEF", "ClippedGossip", "Krum", "Teleportation"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("ClippedGossip", marks=pytest.mark.slow),
+        *(pytest.param(name, marks=pytest.mark.release) for name in ("BEER", "MoTEF", "Krum", "Teleportation")),
+    ],
+)
 def test_broken_method_fails_the_first_claim_of_its_paper(name: str, tmp_path: Path) -> None:
     file = list_papers()[name.lower().replace("gossip", "_gossip")]
     experiment, claim = json.loads(file.read_text()), plan(file).claims[0]
