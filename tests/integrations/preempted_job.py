@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import gc
 import itertools
+import multiprocessing
 import os
 import sys
 import time
@@ -62,7 +63,7 @@ def save_result(*weights: Tensor) -> None:
 
 
 def make_loader(samples: Any) -> DataLoader[Any]:
-    return DataLoader(samples, batch_size=4, num_workers=1, multiprocessing_context=os.environ.get("JOB_START_METHOD"))
+    return DataLoader(samples, batch_size=4, num_workers=1)
 
 
 def list_remaining_batches(loader: Iterable[Tensor], step: int) -> Iterator[Tensor]:
@@ -259,6 +260,7 @@ ENTRANCES = {
 }
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method(os.environ.get("JOB_START_METHOD"), force=True)
     gc.freeze()  # Accelerate collects garbage in every training, which would visit and copy all imported objects
     warnings.filterwarnings("error", "the state's|rank . calls|a signal to", gs.ExperimentWarning)
     ENTRANCES[sys.argv[1]](STRATEGIES[sys.argv[2]])

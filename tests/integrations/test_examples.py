@@ -35,7 +35,7 @@ def test_scripts_learn_the_digits(framework: str, package: str, tmp_path: Path) 
         assert float(accuracy) > 85
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_adapter_of_distilgpt2_reloads_with_the_same_outputs(tmp_path: Path) -> None:
     download_or_skip(DISTILGPT2)
     from peft import PeftModel

@@ -70,8 +70,29 @@ def name_trial(seed: int) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("number", "strategy", "entrance"),
+    [
+        (signal.SIGUSR1, "DiLoCo", "own_loop"),
+        (signal.SIGTERM, "GradientTracking", "accelerate"),
+        (signal.SIGUSR1, "GradientTracking", "fabric"),
+        (signal.SIGTERM, "DiLoCo", "trainer"),
+        (signal.SIGTERM, "GradientTracking", "lightning"),
+        (signal.SIGUSR1, "DiLoCo", "train_on_ranks"),
+        (signal.SIGTERM, "GradientTracking", "train"),
+        (signal.SIGTERM, "DiLoCo", "train_with_forks"),
+    ],
+)
+def test_preempted_job_resumes_to_the_weights_of_an_undisturbed_one(
+    number: signal.Signals, strategy: str, entrance: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("JOB_START_METHOD", "fork")
+    run_trial(CASES.index((number, strategy, entrance)), tmp_path)
+
+
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(len(CASES)), ids=name_trial)
-def test_preempted_job_resumes_to_the_weights_of_an_undisturbed_one(seed: int, tmp_path: Path) -> None:
+def test_soak_of_preemptions_with_the_default_start_of_workers(seed: int, tmp_path: Path) -> None:
     run_trial(seed, tmp_path)
 
 

@@ -38,14 +38,7 @@ from tests.world.ranks import free_port
 
 S = gs.strategies
 GRAPHS = [nx.cycle_graph(4), nx.path_graph(4), nx.star_graph(3), nx.complete_graph(4)]
-STRATEGIES = [
-    S.LocalThenGossip(),
-    S.LocalThenGossip(3),
-    S.DPSGD(),
-    S.GradientTracking(),
-    S.GradientTracking("diging"),
-    S.GradientTracking("semi", momentum=0.5),
-]
+STRATEGIES = [S.LocalThenGossip(), S.LocalThenGossip(3), S.DPSGD()]
 
 
 class Point(nn.Module):
@@ -90,7 +83,7 @@ def _run_schedule(rank, seed):
     """Pure gossip with random delays and joins. Returns the largest error of the mean, and the final spread."""
     shared = random.Random(seed)
     own = random.Random(f"{seed} {rank}")
-    strategy = shared.choice(STRATEGIES[:3])
+    strategy = shared.choice(STRATEGIES)
     model, optimizer, gossip = _wrap(
         0.0, strategy=strategy, topology=shared.choice(GRAPHS), max_age=shared.choice([1, 2, 5, 16])
     )
@@ -116,12 +109,18 @@ def _run_schedule(rank, seed):
     return max(errors), (rows - 1.5).abs().max().item()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("first_seed", range(0, 200, 10))
-def test_schedules_of_delays_and_joins_preserve_the_sum(first_seed: int) -> None:
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(range(194, 200), marks=pytest.mark.slow),
+        *(pytest.param(range(first, first + 10), marks=pytest.mark.release) for first in range(0, 200, 10)),
+    ],
+    ids=str,
+)
+def test_schedules_of_delays_and_joins_preserve_the_sum(seeds: range) -> None:
     def script(rank):
         warnings.simplefilter("ignore")
-        return [_run_schedule(rank, seed) for seed in range(first_seed, first_seed + 10)]
+        return [_run_schedule(rank, seed) for seed in seeds]
 
     errors, spreads = np.array(run_on_ranks(4, script)[0]).T
     assert errors.max() < 1e-13
@@ -211,7 +210,7 @@ def test_bytes_sent_are_those_that_the_kernel_counts() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "strategy", STRATEGIES[::-1], ids=["semi", "diging", "tracking", "dpsgd", "local steps", "default"]
+    "strategy", [S.GradientTracking("semi", momentum=0.5), S.LocalThenGossip()], ids=["semi", "default"]
 )
 def test_tracking_reaches_the_optimum_despite_a_straggler_and_a_resume(strategy) -> None:
     """Plain gossip ends near the mean of the targets weighted by the ranks' steps."""

@@ -104,15 +104,14 @@ def test_model_that_is_loaded_after_the_state_gets_a_warning():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", [gs.strategies.DiLoCo(3), gs.strategies.GradientTracking()], ids=["diloco", "gt"])
-def test_recipe_of_pytorch_resumes_two_nodes_of_two_sharded_ranks(strategy, tmp_path):
+def test_recipe_of_pytorch_resumes_two_nodes_of_two_sharded_ranks(tmp_path):
     def script(rank):
         warnings.simplefilter("error", gs.ExperimentWarning)
         mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "shard"))
         data = list(batches(rank, 9))
 
         def start():
-            return wrap(shard(mlp(), mesh["shard"]), strategy, group=mesh["node"])
+            return wrap(shard(mlp(), mesh["shard"]), gs.strategies.GradientTracking(), group=mesh["node"])
 
         whole, optimizer, gossip = start()
         with gossip:

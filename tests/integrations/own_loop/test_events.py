@@ -155,8 +155,14 @@ class Script:
         return torch.cat([*self.seen, read_row(self.model)])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seeds", [range(first, first + 5) for first in range(0, 200, 5)], ids=str)
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(range(110, 114), marks=pytest.mark.slow),  # one for each strategy
+        *(pytest.param(range(first, first + 20), marks=pytest.mark.release) for first in range(0, 200, 20)),
+    ],
+    ids=str,
+)
 def test_events_at_random_places_equal_a_plain_loop(seeds):
     def script(_):
         for seed in seeds:

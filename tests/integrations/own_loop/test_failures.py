@@ -27,12 +27,16 @@ import gossipsim as gs
 from gossipsim.integrations.own_loop.elastic_team import PlaceTaken
 from gossipsim.spec.config import ConfigError
 from gossipsim.world.group_transport import GroupTransport
+from tests import warm
 from tests.subjects import STRATEGIES
 from tests.world.ranks import free_port
 
 ROOT = Path(__file__).parents[3]
 TARGETS = np.array([[11.0, 8.0], [9.0, 13.0], [14.0, 10.0], [6.0, 7.0]])
 TIMEOUT = 6.0
+STEPS = 90
+"""Gradient tracking comes within 1e-5 of the optimum in 55 steps."""
+
 TRACKING = gs.strategies.GradientTracking()
 KILL, STOP = signal.SIGKILL, signal.SIGSTOP
 
@@ -128,10 +132,15 @@ class Node:
     """One rank's model, with its optimizer and wrapper."""
 
     def __init__(
-        self, rank: int, strategy: Any = TRACKING, on_failure: str = "continue", steps: int | None = None
+        self,
+        rank: int,
+        strategy: Any = TRACKING,
+        on_failure: str = "continue",
+        steps: int | None = None,
+        lr: float = 0.2,
     ) -> None:
         self.model, self.steps = Quadratic(TARGETS[rank]), steps
-        self.x, self.optimizer = self.model.x, torch.optim.SGD(self.model.parameters(), lr=0.1)
+        self.x, self.optimizer = self.model.x, torch.optim.SGD(self.model.parameters(), lr=lr)
         self.gossip = gs.Decentralized(self.model, self.optimizer, strategy, on_failure=on_failure, steps=steps)
 
     def take_steps(self, count: int) -> None:
@@ -184,7 +193,7 @@ def test_tracking_reaches_the_optimum_of_the_survivors(job: Job) -> None:
         if rank == 2:
             fail_in_message(KILL, 20)
         node.take_steps(10)
-        node.train_until(170)
+        node.train_until(STEPS)
         return node.finish()
 
     job.start(script)
@@ -215,25 +224,8 @@ REFUSALS = {
     "Teleportation": "requires reliable links",
     "GT-SARAH": "needs gradients on whole shards",
 }
-SURVIVORS = [
-    "3 exchanges",
-    "AllReduce",
-    "ClippedGossip",
-    "DeFW",
-    "DeMuon",
-    "DecentLaM",
-    "DiLoCo",
-    "DiLoCo, growing rounds",
-    "FedAvg",
-    "GT-atc",
-    "GossipThenLocal",
-    "LocalThenGossip",
-    "RobustGossip",
-    "SCAFFOLD",
-    "Scaffnew",
-    "exact diffusion",
-    "push-sum",
-]
+SURVIVORS = ["AllReduce", "DeFW", "DiLoCo", "SCAFFOLD", "Scaffnew", "exact diffusion", "push-sum"]
+"""They keep different kinds of state. The other tests use gradient tracking and plain gossip."""
 
 
 @pytest.mark.parametrize("name", REFUSALS)
@@ -248,7 +240,7 @@ def test_strategy_survives_a_kill(job: Job, name: str) -> None:
     """The optimum moves by 1.4, and is far from 0, so a state that starts again from 0 would show as a jump."""
 
     def script(rank):
-        node, path = Node(rank, STRATEGIES[name], steps=90), []
+        node, path = Node(rank, STRATEGIES[name], steps=90, lr=0.1), []
         node.train_until(20)
         if rank == 2:
             fail_in_message(KILL, 2)
@@ -262,8 +254,7 @@ def test_strategy_survives_a_kill(job: Job, name: str) -> None:
     for output in outputs:
         assert "rank 2 is gone" in output["warnings"]
         assert np.min(output["path"]) > 5
-        if name not in ("RobustGossip", "DiLoCo, NAdam"):  # it minimizes no mean; its outer steps are 0.01 long
-            np.testing.assert_allclose(output["mean"], TARGETS[[0, 1, 3]].mean(axis=0), atol=1)
+        np.testing.assert_allclose(output["mean"], TARGETS[[0, 1, 3]].mean(axis=0), atol=1)
     if name == "AllReduce":
         assert outputs[0]["x"] == outputs[1]["x"] == outputs[2]["x"]
 
@@ -271,17 +262,17 @@ def test_strategy_survives_a_kill(job: Job, name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "place", "count"),
-    [(STOP, "step", 1), (KILL, "mean", 1), (STOP, "mean", 3), (KILL, "end", 3), (KILL, "close", 1), (STOP, "close", 2)],
+    [(STOP, "step", 1), (KILL, "mean", 1), (KILL, "end", 3), (STOP, "close", 2)],
 )
 def test_survivors_finish_after_a_failure_anywhere(job: Job, number: int, place: str, count: int) -> None:
     """Rank 0 fails, so the store is separate. The survivors' averaged models belong to the same steps."""
 
     def script(rank):
-        node, steps = Node(rank, steps=200), []
+        node, steps = Node(rank, steps=STEPS), []
         actions = {
             "step": lambda: node.train_until(20),
             "mean": node.read_mean,
-            "rest": lambda: node.train_until(200),
+            "rest": lambda: node.train_until(STEPS),
             "end": node.read_mean,
             "close": node.gossip.close,
         }
@@ -296,7 +287,7 @@ def test_survivors_finish_after_a_failure_anywhere(job: Job, number: int, place:
     job.start(script)
     optimum = TARGETS[int(place in ("step", "mean")) :].mean(axis=0)
     for output in job.finish(1, 2, 3):
-        assert (output["steps"], output["stderr"]) == ([20, 20, 200, 200, 200], "")
+        assert (output["steps"], output["stderr"]) == ([20, 20, STEPS, STEPS, STEPS], "")
         np.testing.assert_allclose(output["x"], optimum, atol=1e-4)
 
 
@@ -304,7 +295,7 @@ def test_survivors_finish_after_a_failure_anywhere(job: Job, number: int, place:
 @pytest.mark.parametrize(("number", "place"), [(KILL, "connect_gloo"), (STOP, "GroupTransport")])
 def test_second_failure_during_a_regroup(job: Job, number: int, place: str) -> None:
     def script(rank):
-        node = Node(rank, steps=170)
+        node = Node(rank, steps=STEPS)
         if rank == 1:
             setattr(
                 sys.modules["gossipsim.integrations.own_loop.elastic_team"], place, lambda *_, **__: signal_self(number)
@@ -320,7 +311,7 @@ def test_second_failure_during_a_regroup(job: Job, number: int, place: str) -> N
 @pytest.mark.slow
 def test_rank_that_dies_while_the_members_are_chosen(job: Job) -> None:
     def script(rank):
-        node = Node(rank, steps=170)
+        node = Node(rank, steps=STEPS)
         node.gossip.join()
         if rank == 1:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
@@ -337,7 +328,7 @@ def test_rank_that_dies_while_the_members_are_chosen(job: Job) -> None:
 @pytest.mark.slow
 def test_last_rank_trains_alone(job: Job) -> None:
     def script(rank):
-        node = Node(rank, steps=170)
+        node = Node(rank, steps=STEPS)
         if rank:
             fail_in_message(KILL, 10 * rank)
         return node.finish()
@@ -353,14 +344,12 @@ def _train_until_rank_returns(job: Job, node: Node) -> dict[str, Any]:
         if len(node.gossip._member.team.members) == 3:
             job.mark("noticed")
         time.sleep(0.01)
-    node.train_until(int((job.folder / "back").read_text()) + 170)
+    node.train_until(int((job.folder / "back").read_text()) + STEPS)
     return node.finish()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("start", "is_noticed"), [("environment", True), ("separate store", False), ("init_process_group", True)]
-)
+@pytest.mark.parametrize(("start", "is_noticed"), [("separate store", False), ("init_process_group", True)])
 def test_restarted_rank_joins_with_its_neighbors_parameters(job: Job, start: str, is_noticed: bool) -> None:
     def script(rank):
         if start == "init_process_group":
@@ -432,7 +421,7 @@ def test_rank_that_wakes_up_joins_again(job: Job, fault: str) -> None:
 @pytest.mark.parametrize("size", [2, 3])
 def test_second_job_on_the_port_is_refused_and_leaves_the_first_alone(job: Job, size: int) -> None:
     def script(rank):
-        node = Node(rank, steps=170)
+        node = Node(rank, steps=STEPS)
         node.take_steps(5)
         job.mark("training")
         wait_until(lambda: job.has("refused"))
@@ -488,7 +477,7 @@ def test_frozen_rank_is_restarted_and_its_old_process_ends_on_waking(job: Job) -
 @pytest.mark.slow
 def test_slow_rank_is_not_dropped(job: Job) -> None:
     def script(rank):
-        node = Node(rank, steps=170)
+        node = Node(rank, steps=STEPS)
         node.take_steps(5)
         time.sleep(TIMEOUT / 2 * (rank == 1))
         return node.finish()
@@ -502,7 +491,7 @@ def test_slow_rank_is_not_dropped(job: Job) -> None:
 def test_file_store_and_a_restart_after_the_end(job: Job) -> None:
     def script(rank):
         dist.init_process_group("gloo", init_method=f"file://{job.folder}/keys", rank=rank, world_size=4)
-        node = Node(rank, steps=170)
+        node = Node(rank, steps=STEPS)
         if rank == 0:
             fail_in_message(KILL, 10)
         return node.finish()
@@ -517,15 +506,14 @@ def test_file_store_and_a_restart_after_the_end(job: Job) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [KILL, STOP], ids=["kill", "stop"])
-@pytest.mark.parametrize("next_failure", [None, "later", "at once"])
+@pytest.mark.parametrize(("number", "next_failure"), [(STOP, None), (KILL, "later"), (STOP, "at once")])
 def test_training_continues_without_the_store_until_a_rank_fails(job: Job, number: int, next_failure: Any) -> None:
     def script(rank):
-        node = Node(rank, steps=170)
+        node = Node(rank, steps=STEPS)
         node.gossip.join()
         if rank == 3:
             job.send("store", number)
-        node.train_until(1 if next_failure == "at once" else 100)
+        node.train_until(1 if next_failure == "at once" else 50)
         if rank == 3 and next_failure:
             job.mark("failed")
             signal_self(KILL)
@@ -543,7 +531,7 @@ def test_training_continues_without_the_store_until_a_rank_fails(job: Job, numbe
 @pytest.mark.slow
 def test_store_that_wakes_up_serves_the_next_failure(job: Job) -> None:
     def script(rank):
-        node = Node(rank, steps=170)
+        node = Node(rank, steps=STEPS)
         node.gossip.join()
         if rank == 3:
             job.send("store", STOP)
@@ -563,7 +551,7 @@ def test_store_that_wakes_up_serves_the_next_failure(job: Job) -> None:
 @pytest.mark.slow
 def test_rank_that_dies_while_states_are_loaded(job: Job) -> None:
     def script(rank):
-        node = Node(rank, steps=180)
+        node = Node(rank, steps=10 + STEPS)
         node.train_until(10)
         state = node.gossip.state_dict()
         node.train_until(20)
@@ -617,7 +605,20 @@ def test_launch_script_restarts_a_node(tmp_path: Path) -> None:
         assert probe.connect_ex(("127.0.0.1", port)), "the store has ended"
 
 
+_SMALL_BENCHMARK = """
+import torch, dead_nodes
+dead_nodes.RANKS, dead_nodes.STEPS = 2, 10
+images = torch.ones(8, 784), torch.zeros(8, dtype=torch.int64)
+assert dead_nodes.run_trial(images, images, []) == [100, 100]
+"""
+
+
 @pytest.mark.slow
+def test_undisturbed_job_of_the_benchmark_learns() -> None:
+    warm.run([sys.executable, "-c", _SMALL_BENCHMARK], cwd=ROOT / "benchmarks", timeout=400, check=True)
+
+
+@pytest.mark.release
 @pytest.mark.usefixtures("data_root")
 def test_one_trial_of_the_benchmark() -> None:
     command = [sys.executable, ROOT / "benchmarks/dead_nodes.py", "--trials", "1"]

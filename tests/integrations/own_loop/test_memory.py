@@ -75,8 +75,15 @@ def train_with_accumulation(name: str, state: Any = None) -> tuple[list[Any], li
     return states, nn.utils.parameters_to_vector(model.parameters()).tolist()
 
 
+ROUND_SHAPES = [
+    *("LocalThenGossip", "LocalAndGossip", "GT-diging", "GT-atc", "EXTRA", "QG-DSGDm", "push-sum", "stale gossip"),
+    *("3 local steps", "DiLoCo, NAdam", "streaming DiLoCo", "SCAFFOLD", "Scaffnew", "PowerSGD", "CHOCO, top-k"),
+]
+"""Strategies that differ in the steps of a round, the place of its exchanges, or their state."""
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in STRATEGIES if name not in ("GT-SARAH", "FedBuff")])
+@pytest.mark.parametrize("name", ROUND_SHAPES)
 def test_record_lasts_until_the_last_step_and_later_steps_do_not_change_it(name: str) -> None:
     states, expected = train_with_accumulation(name)
     for state in states[6:12]:

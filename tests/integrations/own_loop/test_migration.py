@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 import torch
 
@@ -67,16 +65,18 @@ def compare_continuations(strategy, personal, folder, rank):
     node.load_state_dict(read_state(file))
     take_steps(resumed, optimizer, data[3:])
     node.finish(mean=False)
-    assert flatten(resumed) == pytest.approx(flatten(whole), abs=1e-13)
+    assert flatten(resumed) == pytest.approx(flatten(whole), abs=1e-13), strategy.__name__
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("strategy", "personal"),
-    [(ExactDiffusion, None), (D2, "0.bias"), (EXTRA, None), (TwoSteps, "0.bias"), (PaperForm, None), (NIDS, None)],
-)
-def test_earlier_state_continues_to_rounding(strategy, personal, tmp_path):
-    run_on_ranks(3, partial(compare_continuations, strategy, personal, tmp_path))
+def test_earlier_states_continue_to_rounding(tmp_path):
+    cases = {ExactDiffusion: None, D2: "0.bias", EXTRA: None, TwoSteps: "0.bias", PaperForm: None, NIDS: None}
+
+    def script(rank):
+        for strategy, personal in cases.items():
+            compare_continuations(strategy, personal, tmp_path, rank)
+
+    run_on_ranks(3, script)
 
 
 def load_with_name(saved_name, has_format):

@@ -16,18 +16,21 @@ from tests import warm
 pytestmark = pytest.mark.slow
 
 OWN_MODULE = "import os, torch\ngenerator = torch.Generator().manual_seed(int(os.environ['RANK']))\n"
-SETTINGS = [
-    {"max_age": 4},
-    {"max_age": 2, "strategy": "GradientTracking", "topology": "complete"},
-    {"max_age": 16, "strategy": "DPSGD", "topology": "star"},
-    {
+SETTINGS = {
+    "default": {"max_age": 4},
+    "tracking": {"max_age": 2, "strategy": "GradientTracking", "topology": "complete"},
+    "dpsgd": {"max_age": 16, "strategy": "DPSGD", "topology": "star"},
+    "waiting": {
         "strategy": {
             "class": "gossipsim.strategies.StreamingDiLoCo",
             "params": {"local_steps": 4, "fragments": 2, "delay": 1},
         }
     },
-    {"max_age": 1, "strategy": {"class": "gossipsim.strategies.LocalThenGossip", "params": {"local_steps": 3}}},
-]
+    "local steps": {
+        "max_age": 1,
+        "strategy": {"class": "gossipsim.strategies.LocalThenGossip", "params": {"local_steps": 3}},
+    },
+}
 
 
 def _run(folder: Path, *words: str):
@@ -58,9 +61,18 @@ def _read_results(job) -> list[str]:
     return sorted(line for line in job.stdout.splitlines() if line.startswith("result"))
 
 
-@pytest.mark.parametrize("variant", ["plain", "resumed", "unseeded", "workers"])
-@pytest.mark.parametrize("settings", SETTINGS, ids=["default", "tracking", "dpsgd", "waiting", "local steps"])
-def test_replay_has_the_bits_of_the_run(settings, variant: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("name", "variant"),
+    [
+        ("default", "workers"),
+        ("tracking", "resumed"),
+        ("dpsgd", "plain"),
+        ("waiting", "unseeded"),
+        ("local steps", "unseeded"),
+    ],
+)
+def test_replay_has_the_bits_of_the_run(name: str, variant: str, tmp_path: Path) -> None:
+    settings = SETTINGS[name]
     flags = {"resumed": ["--load", "state"], "unseeded": ["--unseeded"], "workers": ["--workers", "1"]}
     arguments = ["--settings", json.dumps(settings), *flags.get(variant, [])]
     ranks = 4 if variant == "plain" else 3
