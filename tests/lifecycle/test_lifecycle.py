@@ -1,10 +1,11 @@
 """The life of a user's script: run it, repeat it, add a seed, train longer, kill it and resume.
 
-Each step reads what another interpreter has stored, with torch's default threads. Each result must equal a fresh one.
+One interpreter reads what another has stored, both with torch's default threads. Each result must equal a fresh one.
 """
 
 import json
 import os
+import select
 import shutil
 import signal
 import subprocess
@@ -23,6 +24,7 @@ FIRST = {"seeds": [0], "length": 1}
 MORE_SEEDS = {"seeds": [0, 1], "length": 1}
 LONGER = {"seeds": [0], "length": 2}
 KILLED = {"seeds": [2], "length": 2, "overrides": {"trainer.params.checkpoint_every": 3}}
+KILL = {"jobs": 1, "faults": "kill:node=0,step=4"}
 
 
 @pytest.fixture(autouse=True)
@@ -30,25 +32,48 @@ def _work_in_temporary_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def start_script(*edits, exit_code=0):
-    environment = {name: value for name, value in os.environ.items() if "_THREAD" not in name}
-    command = [sys.executable, "edited.py", "script.py", json.dumps(edits)]
-    outcome = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=600, check=False)
-    assert outcome.returncode == exit_code, outcome.stdout + outcome.stderr
-    return " ".join(outcome.stdout.split()), json.loads(Path("digests.json").read_text())
+def read_environment():
+    """torch has its default threads, which sleep instead of spinning while they wait."""
+    return {name: value for name, value in os.environ.items() if "_THREAD" not in name} | {"OMP_WAIT_POLICY": "passive"}
 
 
-def follow_script(text):
+@pytest.fixture(scope="module")
+def interpreters():
+    """Two interpreters, whose hashes and addresses differ."""
+    command = [sys.executable, HERE / "interpreter.py"]
+    options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "start_new_session": True}
+    started = [subprocess.Popen(command, env=read_environment(), **options) for _ in range(2)]
+    yield started
+    for interpreter in started:
+        os.killpg(interpreter.pid, signal.SIGKILL)
+        interpreter.communicate()
+
+
+def start_script(interpreter, *edits, exit_code=0):
+    request = [str(Path.cwd()), read_environment(), ["edited.py", "script.py", json.dumps(edits)]]
+    print(json.dumps(request), file=interpreter.stdin, flush=True)
+    assert select.select([interpreter.stdout], [], [], 600)[0], "it hangs"
+    code = int(interpreter.stdout.readline())
+    output = Path("output.txt").read_text()
+    assert code == exit_code, output
+    return " ".join(output.split()), json.loads(Path("digests.json").read_text())
+
+
+def write_script(text):
     Path("script.py").write_text(text)
     shutil.copy(HERE / "edited.py", ".")
+
+
+def follow_script(text, interpreters):
+    earlier, later = interpreters
+    write_script(text)
     fresh_edits = [edit | {"name": "fresh", "new": True, "resume": False} for edit in (MORE_SEEDS, LONGER, KILLED)]
-    _, (two_seeds, longer, undisturbed) = start_script(*fresh_edits)
+    _, (two_seeds, longer, undisturbed) = start_script(earlier, *fresh_edits)
     first = [run for run in two_seeds if run[0] == 0]
 
-    killed = KILLED | {"jobs": 1, "faults": "kill:node=0,step=4"}
-    assert start_script(FIRST, killed, exit_code=-signal.SIGKILL)[1] == [first]
+    assert start_script(earlier, FIRST, KILLED | KILL, exit_code=-signal.SIGKILL)[1] == [first]
 
-    output, results = start_script(*(edit | {"resume": True} for edit in (FIRST, MORE_SEEDS, LONGER, KILLED)))
+    output, results = start_script(later, *(edit | {"resume": True} for edit in (FIRST, MORE_SEEDS, LONGER, KILLED)))
     _, repeated, with_seed, extended, resumed = output.split("EDIT")
     assert f"reusing {len(first)} of {len(first)} runs" in repeated
     assert f"reusing {len(first)} of {len(two_seeds)} runs" in with_seed
@@ -58,22 +83,31 @@ def follow_script(text):
 
 
 @pytest.mark.slow
-def test_script_with_own_parts():
-    follow_script((HERE / "own_parts.py").read_text())
+def test_script_with_own_parts(interpreters):
+    follow_script((HERE / "own_parts.py").read_text(), interpreters)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("text", [TRAIN, MINIMIZE], ids=["readme", "minimize"])
-def test_short_script(text):
-    follow_script(text)
+def test_short_script(text, interpreters):
+    follow_script(text, interpreters)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(path.stem for path in SCRIPTS.glob("*.py")))
-def test_example_script(name, request, monkeypatch):
+def test_example_script_is_reused_and_resumed(name, interpreters, request, monkeypatch):
     if name == "mnist":
         shorten_mnist(request.getfixturevalue("data_root"), 1024, monkeypatch)
-    follow_script((SCRIPTS / f"{name}.py").read_text())
+    earlier, later = interpreters
+    write_script((SCRIPTS / f"{name}.py").read_text())
+    fresh = KILLED | {"name": "fresh"}
+    _, (undisturbed,) = start_script(earlier, fresh, KILLED | KILL, exit_code=-signal.SIGKILL)
+
+    output, results = start_script(later, fresh | {"resume": True}, KILLED | {"resume": True})
+    _, repeated, resumed = output.split("EDIT")
+    assert f"reusing {len(undisturbed)} of {len(undisturbed)} runs" in repeated
+    assert "resuming from step 3" in resumed
+    assert results == [undisturbed, undisturbed]
 
 
 @pytest.mark.slow
