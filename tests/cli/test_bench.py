@@ -23,13 +23,6 @@ def test_bench_measures_matrix_oracles(place: Workplace) -> None:
         assert 0.999 <= figures["polar_factor"][f"{shape}_share_of_optimum"] <= 1 + 1e-5
 
 
-@pytest.mark.slow
-def test_bench_prints_a_table(place: Workplace) -> None:
-    outcome = place.call("bench", "frank_wolfe_step", "--repeats", "1")
-    assert outcome.code == 0, outcome.err
-    assert all(f"{name}_ratio" in outcome.out for name in ("L1", "L2", "Linf"))
-
-
 def test_bench_refuses_unknown_suite(place: Workplace) -> None:
     outcome = place.call("bench", "frank_wolf_step")
     assert outcome.code == 2
@@ -44,9 +37,10 @@ def test_bench_list_measures_nothing(place: Workplace) -> None:
 
 
 @pytest.mark.slow
-def test_bench_writes_json_and_plot(place: Workplace) -> None:
+def test_bench_prints_a_table_and_writes_json_and_plot(place: Workplace) -> None:
     outcome = place.call("bench", "frank_wolfe_step", "--repeats", "1", "-o", "f.json", "--plot", "f.svg")
     assert outcome.code == 0, outcome.err
+    assert all(f"{name}_ratio" in outcome.out for name in ("L1", "L2", "Linf"))
     written = json.loads((place.folder / "f.json").read_text())
     assert "L1_us" in written["suites"]["frank_wolfe_step"]["figures"]
     drawn = (place.folder / "f.svg").read_text()

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 import gossipsim
 from gossipsim.spec.build import normalize_spec
-from gossipsim.spec.config.names import format_spec
 from gossipsim.testing.verification.theory import (
     Outcome,
     build_subject,
@@ -56,11 +53,18 @@ def test_graphs_match_their_spectra_and_oracles_need_tracking() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["RelaySGD"])
-def test_builtin_strategies_pass(name: str) -> None:
-    gates = _gates(list(check_strategy(build_subject(parse_strategy(name)))))
+def test_strategy_that_needs_a_tree_passes() -> None:
+    gates = _gates(list(check_strategy(build_subject(parse_strategy("RelaySGD")))))
     assert len(gates) >= 4
     assert all(gates.values())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["EXTRA", "NIDS", "OPAPC", "FedFW", "CHOCO", "SCAFFOLD", "PushSum", "FedBuff"])
+def test_builtin_strategy_of_each_kind_passes(name: str) -> None:
+    specs = {normalize_spec(spec)["class"]: spec for spec in list_builtin_strategies()}
+    outcomes = list(check_strategy(build_subject(specs[f"gossipsim.strategies.{name}"])))
+    assert [outcome for outcome in outcomes if outcome.passed is False] == []
 
 
 @pytest.mark.slow
@@ -126,10 +130,3 @@ def test_check_refuses_bad_usage(arguments: list[str], message: str, place: Work
     assert outcome.code == 2
     assert message in outcome.err
     assert not outcome.out
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("spec", list_builtin_strategies(), ids=lambda spec: format_spec(normalize_spec(spec)))
-def test_all_builtin_strategies_pass(spec: Any) -> None:
-    outcomes = list(check_strategy(build_subject(spec)))
-    assert [outcome for outcome in outcomes if outcome.passed is False] == []

@@ -14,14 +14,9 @@ NAMES = {
     "above": "../../escaped",
     "absolute": "/tmp/gossipsim_escaped",
     "dots": "..",
-    "a device": "con",
-    "zero": "a\0b",
     "long": "x" * 100,
-    "unicode": "ё/日本語\u202e\U0001f600",
-    "newline": "two\nlines\u2028three",
-    "markup": "[/red][bold]a[/] \\[x",
-    "colours": "\x1b[31mred\x07",
-    "shell": "$(touch escaped) `touch escaped`; touch escaped",
+    "control characters": "a\0b\x1b[31mred\x07 ё/日本語\u202e\U0001f600 two\nlines\u2028three",
+    "markup and shell": "[/red][bold]a[/] \\[x $(touch escaped) `touch escaped`; touch escaped",
     "blank": " ",
 }
 

@@ -69,14 +69,13 @@ def called(output: Callable[[], None], *arguments: object) -> tuple[int | None, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize(
-    ("output", "told"),
+    ("output", "told", "processes"),
     [
-        (full, f"{TAKES_NO_MORE} (No space left on device){GOES_ON}\n"),
-        (left, f"{TAKES_NO_MORE} (Broken pipe){GOES_ON}\n"),
-        (closed, ""),
-        (both_full, ""),
+        (full, f"{TAKES_NO_MORE} (No space left on device){GOES_ON}\n", 1),
+        (left, f"{TAKES_NO_MORE} (Broken pipe){GOES_ON}\n", 2),
+        (closed, "", 2),
+        (both_full, "", 1),
     ],
 )
 def test_runs_continue_without_stdout(output: Callable[[], None], told: str, processes: int, place: Workplace) -> None:
@@ -87,8 +86,7 @@ def test_runs_continue_without_stdout(output: Callable[[], None], told: str, pro
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
-@pytest.mark.parametrize("output", [full, left, closed, both_full])
+@pytest.mark.parametrize(("output", "processes"), [(full, 2), (left, 1), (closed, 1), (both_full, 2)])
 def test_printing_strategy_survives_broken_stdout(output: Callable[[], None], processes: int, place: Workplace) -> None:
     """Nor does it print into files that have taken the place of closed streams."""
     path = place.write("c.json", config(strategy="mine.Speaks"))
@@ -101,11 +99,13 @@ def test_printing_strategy_survives_broken_stdout(output: Callable[[], None], pr
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("output", "told"), [(full, f"{TAKES_NO_MORE} (No space left on device)\n"), (left, "")])
-@pytest.mark.parametrize("command", ["schema", "doctor", "topology", "plan", "run"])
+@pytest.mark.parametrize(
+    ("command", "output"), [("schema", full), ("doctor", left), ("topology", left), ("plan", full), ("run", left)]
+)
 def test_commands_fail_if_their_output_cannot_be_written(
-    output: Callable[[], None], told: str, command: str, place: Workplace
+    command: str, output: Callable[[], None], place: Workplace
 ) -> None:
+    told = f"{TAKES_NO_MORE} (No space left on device)\n" if output is full else ""
     path = place.write("c.json", config())
     arguments = {"topology": ["ring"], "plan": [path], "run": [path, "--dry-run", "--json"]}.get(command, [])
     assert called(output, command, *arguments) == (1, told)

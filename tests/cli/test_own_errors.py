@@ -7,7 +7,6 @@ import importlib
 import io
 import multiprocessing
 import pdb
-import subprocess
 import sys
 import traceback
 from contextlib import suppress
@@ -118,7 +117,7 @@ def test_script_can_be_inspected_post_mortem(place: Workplace) -> None:
     job = write_job(place, "assert not torch.is_grad_enabled()")
     (place.folder / "train.py").write_text(f"import gossipsim as gs\ngs.run({job}, on_error='raise')")
     command = [sys.executable, "-m", "pdb", "-c", "continue", "train.py"]
-    session = subprocess.run(
+    session = warm.run(
         command, cwd=place.folder, input="p x.shape\nq\nq\n", text=True, capture_output=True, check=False
     )
     assert "(Pdb) torch.Size([4, 1, 8, 8])" in session.stdout, session.stderr

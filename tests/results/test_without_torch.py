@@ -21,6 +21,7 @@ from gossipsim.cli import app
 for arguments in sys.argv[1:]:
     app(arguments.split("|"), standalone_mode=False)
 assert not any(name.split(".")[0] == "torch" for name in sys.modules)
+assert "matplotlib.pyplot" not in sys.modules
 """
 
 

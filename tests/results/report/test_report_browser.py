@@ -5,8 +5,8 @@ from __future__ import annotations
 import csv
 import itertools
 import json
-import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -538,6 +538,7 @@ def test_bytes_have_units_and_a_chosen_scale_stays(tab: Any) -> None:
     assert "B · " in tab.evaluate("document.querySelector('#section-0 .chart').data.at(-1).hovertext.at(-1)")
 
 
+@pytest.mark.usefixtures("blank_plots")
 @pytest.mark.parametrize("is_edited", [False, True])
 def test_the_command_of_the_page_repeats_the_experiment_elsewhere(
     is_edited: bool, browser: Any, tmp_path: Path
@@ -545,16 +546,14 @@ def test_the_command_of_the_page_repeats_the_experiment_elsewhere(
     author, reader = tmp_path / "private author", tmp_path / "reader"
     author.mkdir()
     reader.mkdir()
-    programs = Path(sys.executable).parent
-    environment = os.environ | {"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}"}
     file = author / "small.json"
     file.write_text(json.dumps(config(trainer={"steps": 2})))
     command = [sys.executable, "-m", "gossipsim", "run", file, "--workflow", author / "out", "--processes", "1"]
     warm.run([*command, "--no-plots"], check=True, cwd=author)
     if is_edited:
         file.write_text(json.dumps(config(trainer={"steps": 3}, seeds=[1, 2])))
-    subprocess.run([*command, "--exp-id", "1", *([] if is_edited else ["--seeds", "1:3"])], check=True, cwd=author)
-    (page,) = author.rglob("report.html")
+    warm.run([*command, "--exp-id", "1", *([] if is_edited else ["--seeds", "1:3"])], check=True, cwd=author)
+    page = report.build(author / "out")
     assert "private author" not in page.read_text()
 
     tab = create_context(browser).new_page()
@@ -567,7 +566,10 @@ def test_the_command_of_the_page_repeats_the_experiment_elsewhere(
         download.value.save_as(reader / download.value.suggested_filename)
     commands = tab.locator("#reproduce pre").first.inner_text()
     tab.context.close()
-    subprocess.run(["bash", "-ec", commands], check=True, cwd=reader, env=environment)
-    (repeated,) = reader.rglob("report.html")
+    for line in commands.splitlines():
+        program, *arguments = shlex.split(line)
+        assert program == "gossipsim"
+        warm.run([sys.executable, "-m", program, *arguments], check=True, cwd=reader)
+    (repeated,) = reader.rglob("results.csv")
     first, second = ({run.summary["params_sha256"] for run in load(each.parent).runs} for each in (page, repeated))
     assert (first, len(first)) == (second, 3)

@@ -74,8 +74,9 @@ def test_a_legend_lists_only_what_is_drawn(tmp_path: Path, monkeypatch: pytest.M
         return frames.build_frame(cells, *arguments, **options)
 
     monkeypatch.setattr("gossipsim.results.report.figures.chart.build_frame", spy)
-    drawn = [path.name for path in report.plots(folder)]
-    assert "fw_gap.png" in drawn
+    drawn = report.plots(folder)
+    assert sorted(drawn) == sorted(folder.rglob("*.png"))
+    assert "fw_gap.png" in [path.name for path in drawn]
     assert set(map(len, listed)) == {1, 2}  # frames for the gap, and frames with both
     assert {"StochasticFrankWolfe"} in listed
 
@@ -98,14 +99,6 @@ def test_pdf_fonts_are_ones_that_journals_accept(plots: list[Path]) -> None:
     pdf = next(path for path in plots if path.name == "test_accuracy.png").with_suffix(".pdf").read_bytes()
     assert not re.search(rb"/Subtype /Type3", pdf)
     assert re.search(rb"/FontFile2", pdf)
-
-
-@pytest.mark.slow
-def test_same_results_give_the_same_files(plots: list[Path], directory: Path) -> None:
-    before = {path: path.read_bytes() for path in (directory / "plots").rglob("*.p*")}
-    assert sorted(report.plots(directory)) == plots
-    assert {path: path.read_bytes() for path in before} == before
-    assert len(before) == 2 * len(plots)
 
 
 def test_curve_is_mean_and_std_over_complete_seeds() -> None:

@@ -129,6 +129,7 @@ def test_curve_data_matches_the_runs(page: Page, directory: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("blank_plots")
 def test_one_seed_of_one_cell_has_neither_filter_nor_band(tmp_path: Path) -> None:
     options: dict[str, Any] = {"models": ("M",), "optimizers": ("SGD",), "cells": {"": {}}}
     fake_experiment.experiment(tmp_path / "exp_0001", **options, seeds=(0,))
@@ -269,14 +270,3 @@ def test_importing_the_report_loads_neither_torch_nor_matplotlib() -> None:
     )
     output = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
     assert output.strip() == "set()"
-
-
-@pytest.mark.slow
-def test_building_a_report_needs_no_torch(tmp_path: Path) -> None:
-    directory = fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), optimizers=("SGD",), cells={"": {}})
-    code = (
-        f"import sys; sys.modules['torch'] = None; from gossipsim.results import report;"
-        f"report.build({str(directory)!r}); print('torch.nn' in sys.modules, 'matplotlib.pyplot' in sys.modules)"
-    )
-    output = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-    assert output.strip() == "False False"

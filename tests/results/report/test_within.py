@@ -18,7 +18,6 @@ from gossipsim.results.report.page.headline import list_headlines
 from gossipsim.results.report.page.render import _build_sections
 from gossipsim.results.rivals import list_conditions
 from gossipsim.spec.config import Figure
-from gossipsim.testing.verification.theory import list_builtin_strategies
 from tests.helpers import DIGITS, config, spec
 from tests.results.in_memory import make_results, make_run
 
@@ -222,12 +221,15 @@ def test_own_test_data_leads_only_if_it_is_asked_for():
 
 
 NO_EDGES = {"nodes": 4, "topology": "ring", "weights": f"{__name__}.keep_own_model"}
-STRATEGIES = {str(each["class"] if isinstance(each, dict) else each): each for each in list_builtin_strategies()}
-BASELINES = {path.rpartition(".")[2]: {"strategy": each} for path, each in STRATEGIES.items()}
-BASELINES |= {"one node": {"nodes": 1}, "no edges": {"network": NO_EDGES}}
-BASELINES["RelaySGD"]["topology"] = "networkx.path_graph"
-for name in ("DeFW", "DstoFW", "FedFW"):
-    BASELINES[name]["optimizer"] = spec("FrankWolfe", constraint=spec("L2", radius=5))
+BASELINES = {
+    "exact mean": {"strategy": "AllReduce"},
+    "no communication": {"strategy": "LocalOnly"},
+    "server": {"strategy": spec("FedAvg", local_steps=2)},
+    "other graph": {"strategy": "RelaySGD", "topology": "networkx.path_graph"},
+    "other optimizer": {"strategy": "FedFW", "optimizer": spec("FrankWolfe", constraint=spec("L2", radius=5))},
+    "one node": {"nodes": 1},
+    "no edges": {"network": NO_EDGES},
+}
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,6 @@ import pytest
 from gossipsim.results.report import build
 from gossipsim.results.report.figures import workers
 from gossipsim.results.report.figures.saving import Plot
-from tests.results import fake_experiment
 
 
 def draw(index, place, folder, mishap):
@@ -78,17 +77,18 @@ def test_ctrl_c_leaves_no_worker(tmp_path):
 
 
 @pytest.mark.slow
-def test_files_do_not_depend_on_the_processes(tmp_path, monkeypatch):
+def test_same_results_give_the_same_files_in_two_processes(directory, monkeypatch):
+    def read_files():
+        paths = directory / "report.html", *directory.glob("plots/**/*.p[nd][gf]")
+        return {path: path.read_bytes() for path in paths}
+
     monkeypatch.setattr(workers, "MIN_DRAWINGS_PER_PROCESS", 1)
-    folder = fake_experiment.experiment(tmp_path, models=("M",), cells=dict(list(fake_experiment.CELLS.items())[:2]))
     decode = Mock(wraps=workers._decode_plot)
     monkeypatch.setattr(workers, "_decode_plot", decode)
-    contents = []
-    for processes in (2, 1):
-        page = build(folder, processes=processes)
-        contents.append({path: path.read_bytes() for path in (page, *folder.glob("plots/**/*.p[nd][gf]"))})
-        shutil.rmtree(folder / "plots")
-    assert contents[0] == contents[1]
+    of_one_process = read_files()
+    shutil.rmtree(directory / "plots")
+    build(directory, processes=2)
+    assert read_files() == of_one_process
     assert decode.called
 
 
