@@ -37,8 +37,8 @@ def read_runs(results, strategy, optimizer="SGD"):
 @pytest.mark.parametrize(
     ("name", "methods", "starts", "seeds"), [("strategies_mnist", 32, 12 * 4, 10), ("strategies_shakespeare", 14, 3, 5)]
 )
-def test_archive_is_the_whole_experiment_with_equal_starts(name, methods, starts, seeds):
-    planned, results = plan(name), gs.load(f"builtin:{name}")
+def test_archive_is_the_whole_experiment_with_equal_starts(name, methods, starts, seeds, stored, stored_text):
+    planned, results = plan(name), stored if name == "strategies_mnist" else stored_text
     neutral = {"ignore_warnings": []}  # it changes no run
     assert results.config() | neutral == planned.document | neutral
     assert [len(runs) for runs in group_by(planned.runs, lambda run: run.method).values()] == [starts] * methods

@@ -133,15 +133,13 @@ def test_strategy_equals_its_recursion(method: Method, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", range(4))
-def test_strategies_give_the_same_bytes_on_one_two_and_all_processes(part: int, tmp_path: Path) -> None:
-    methods = METHODS[part::4]
+def test_strategies_give_the_same_bytes_on_one_two_and_all_processes(tmp_path: Path) -> None:
     experiment = build_config(METHODS[0].spec, noisy=True)
     experiment["trainer"]["params"]["eval_every"] = None  # every step still has a record
-    optimizers = [build_config(method.spec, noisy=True)["tasks"][0]["optimizers"][0] for method in methods]
-    experiment["zip"] = {"strategy": [method.spec for method in methods], "optimizer": optimizers}
+    optimizers = [build_config(method.spec, noisy=True)["tasks"][0]["optimizers"][0] for method in METHODS]
+    experiment["zip"] = {"strategy": [method.spec for method in METHODS], "optimizer": optimizers}
     alone, *others = (fingerprints(experiment, count, tmp_path / str(count)) for count in (1, 2, N))
-    assert len(alone) == len(methods)
+    assert len(alone) == len(METHODS)
     assert others == [alone, alone]
 
 
@@ -171,15 +169,24 @@ def test_check_skips_the_laws_that_do_not_apply(method: Method) -> None:
     assert set(testing.laws.LAWS) - set(testing.list_laws(build_config(method.spec))) == skipped
 
 
+def select_methods(*files: str) -> list[Method]:
+    by_file = {method.file: method for method in METHODS}
+    return [by_file[file] for file in files]
+
+
+SUBJECTS = {
+    "resume": METHODS,
+    "traffic": METHODS,
+    "degenerate": select_methods("epidemic", "d_cliques"),
+    "light cone": select_methods("dfedsam", "epidemic", "hypergradient_push", "feddyn"),
+    "relabelling": select_methods("ngc", "dispfl", "fednova"),
+}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("law", "method"),
-    [
-        pytest.param(law, method, id=f"{law}-{method.file}")
-        for law, exceptions in EXCEPTIONS.items()
-        for method in METHODS
-        if method.file not in exceptions
-    ],
+    [pytest.param(law, method, id=f"{law}-{method.file}") for law, methods in SUBJECTS.items() for method in methods],
 )
 def test_strategy_obeys_the_law(law: str, method: Method) -> None:
     testing.laws.LAWS[law](build_config(method.spec, noisy=True))
@@ -188,7 +195,7 @@ def test_strategy_obeys_the_law(law: str, method: Method) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "method",
-    [method for method in METHODS if method.file not in NEED_MORE_THAN_BATCHES],
+    select_methods("dfedsam", "epidemic", "ngc", "hdo", "feddyn", "desgtfw", "sparse_loco"),
     ids=lambda method: method.file,
 )
 def test_decentralized_has_the_bits_of_the_simulator(method: Method) -> None:

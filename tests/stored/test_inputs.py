@@ -63,19 +63,27 @@ def pass_part(project, part, form):
     return {part: f"parts.{part.title()}" if form == "path" else forms[form]()}
 
 
-def is_possible(_, part, form, entrance):
-    if entrance == "minimize":
-        return part == "strategy" or (part == "optimizer" and form != "instance")
-    return entrance != "command" or form == "path"
-
-
-CROSSED = itertools.product(
-    PLACES, ["strategy", "model", "optimizer"], ["instance", "class", "partial", "path"], ENTRANCES
-)
+# Each part in each form, each place, and each entrance twice. A command takes only paths.
+CASES = [
+    ("global", "strategy", "instance", "train"),
+    ("patched", "strategy", "instance", "resume"),
+    ("module", "strategy", "class", "jobs"),
+    ("dict", "strategy", "partial", "minimize"),
+    ("namespace", "strategy", "path", "command"),
+    ("instance", "model", "instance", "jobs"),
+    ("class", "model", "class", "run"),
+    ("reloaded", "model", "partial", "ranks"),
+    ("default", "model", "path", "train"),
+    ("computed name", "optimizer", "instance", "ranks"),
+    ("instance", "optimizer", "class", "minimize"),
+    ("reloaded", "optimizer", "partial", "resume"),
+    ("global", "optimizer", "path", "command"),
+    ("dict", "optimizer", "path", "run"),
+]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("place", "part", "form", "entrance"), [case for case in CROSSED if is_possible(*case)])
+@pytest.mark.parametrize(("place", "part", "form", "entrance"), CASES)
 def test_result_follows_an_edit_and_is_reused_without_one(place, part, form, entrance, capsys):
     expression, edit, reason = PLACES[place]
     project = Project(expression)

@@ -104,5 +104,5 @@ def test_a_restart_by_torchrun_keeps_its_finished_call_and_its_own_checkpoint(tm
     assert run_job(1, die_at="0:8:3", **variables) == [1, 2, 3, 4, 1, 2, 3, *steps_from(2)]
     restarted = gs.load("workflow/job")
     assert restarted.directory.name == "exp_0004"
-    run_job(0, die_at="never", NAME="undisturbed")
+    warm.run([sys.executable, "job.py"], env=os.environ | {"NAME": "undisturbed"}, check=True)
     assert read_records(restarted) == read_records(gs.load("workflow/undisturbed"))

@@ -13,6 +13,7 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.experiments.builder import start_digests
+from tests import warm
 from tests.helpers import FULL_BATCHES, config
 from tests.stored.own_study import X, Y, interrupt, read_records, steps_from, train
 from tests.stored.records import read_files
@@ -163,7 +164,7 @@ print(torch.backends.cpu.get_cpu_capability())
 def test_samples_and_weights_that_other_instructions_have_drawn_are_resumed():
     Path("drawn.py").write_text(DRAWN)
     command = [sys.executable, "drawn.py"]
-    subprocess.check_output(command)
+    warm.run(command, check=True)
     second = subprocess.check_output(command, env=os.environ | {"ATEN_CPU_CAPABILITY": "default"}, text=True)
     assert "reusing 1 of 1 runs" in second
     assert "DEFAULT" in second

@@ -91,16 +91,26 @@ def test_program_runs_and_leaves_its_results_unchanged(release):
     assert read_files(folder) == stored
 
 
+@pytest.fixture(scope="module")
+def keys():
+    return json.loads(run_command("schema"))["properties"].keys()
+
+
+@pytest.fixture(scope="module")
+def legacy_help():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("COLUMNS", "200")
+        return run_python("-m", "gossipsim.legacy_runner", "--help")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("release", COMMITS, indirect=True)
-def test_options_and_keys_remain(release, monkeypatch):
+def test_options_and_keys_remain(release, keys, legacy_help):
     released = read_json(Path("commands.json"))
     commands = typer.main.get_command(app).commands
     for name, options in released["commands"].items():
         params = commands[name].params
         assert options.keys() <= {option for param in params for option in (*param.opts, *param.secondary_opts)}
         assert all(options.get(param.opts[0]) for param in params if param.required)
-    assert {*released["keys"]} <= json.loads(run_command("schema"))["properties"].keys()
-    monkeypatch.setenv("COLUMNS", "200")
-    legacy_help = run_python("-m", "gossipsim.legacy_runner", "--help")
+    assert {*released["keys"]} <= keys
     assert [option for option in released["legacy"] if option not in legacy_help] == []

@@ -18,6 +18,8 @@ from typing import Any
 import pytest
 from scipy import stats
 
+from tests import warm
+
 pytestmark = pytest.mark.slow
 
 CONFIG = Path(__file__).parents[2] / "configs" / "sweeps" / "digits.json"
@@ -27,12 +29,12 @@ TIMEOUT = 900
 Row = dict[str, str]
 
 
-def start(folder: Path) -> subprocess.Popen[str]:
+def start(folder: Path, popen: type[subprocess.Popen[Any]]) -> subprocess.Popen[str]:
     command = [sys.executable, "-m", "gossipsim", "run", str(CONFIG), "--jobs", "2", "--workflow", "wf"]
     command += ["--set", "trainer.params.epochs=2"]
     before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it: its children too
     try:
-        return subprocess.Popen(
+        return popen(
             command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
         )
     finally:
@@ -57,7 +59,7 @@ def wait_for(folder: Path, complete: int) -> None:
 def experiment(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The finished experiment, which was interrupted once on the way."""
     folder = tmp_path_factory.mktemp("sweep")
-    first = start(folder)
+    first = start(folder, warm.Popen)
     try:
         wait_for(folder, complete=10)
         first.send_signal(signal.SIGINT)
@@ -72,7 +74,7 @@ def experiment(tmp_path_factory: pytest.TempPathFactory) -> Path:
     assert 10 <= len(done) < RUNS
     assert set(between.values()) <= {"complete", "interrupted"}
 
-    second = start(folder)
+    second = start(folder, subprocess.Popen)  # it draws the report
     output, _ = second.communicate(timeout=TIMEOUT)
     assert second.returncode == 0, output
     assert [path.name for path in (folder / "wf").glob("exp_*")] == ["exp_0001"]
