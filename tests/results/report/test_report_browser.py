@@ -567,9 +567,8 @@ def test_the_command_of_the_page_repeats_the_experiment_elsewhere(
     commands = tab.locator("#reproduce pre").first.inner_text()
     tab.context.close()
     for line in commands.splitlines():
-        program, *arguments = shlex.split(line)
-        assert program == "gossipsim"
-        warm.run([sys.executable, "-m", program, *arguments], check=True, cwd=reader)
-    (repeated,) = reader.rglob("results.csv")
+        words = shlex.split(line.removeprefix("python -m "))
+        warm.run([sys.executable, "-m", *words], check=True, cwd=reader)
+    (repeated,) = reader.rglob("resolved.json")
     first, second = ({run.summary["params_sha256"] for run in load(each.parent).runs} for each in (page, repeated))
     assert (first, len(first)) == (second, 3)
