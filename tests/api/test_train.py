@@ -296,7 +296,7 @@ def test_laws_accept_python_objects() -> None:
         "name": "laws",
         "tasks": [{"task": task, "models": [model], "optimizers": [functools.partial(torch.optim.SGD, lr=0.1)]}],
         "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": {"steps": 3, "batch_size": 4}},
-        "network": {"nodes": 2, "topology": nx.path_graph(2)},
+        "network": {"nodes": 4, "topology": nx.cycle_graph(4)},
         "strategy": Slower(gamma=0.5),
     }
     gs.testing.check(config)
