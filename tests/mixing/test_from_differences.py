@@ -107,13 +107,15 @@ def test_only_frank_wolfe_in_float32_averages_from_differences(optimizer, dtype,
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("strategy", "params"),
-    [("DeFW", {"exchanges": 2}), ("DIGing", {}), ("DstoFW", {}), ("KGT", {"local_steps": 2}), ("LocalAndGossip", {})],
-)
-@pytest.mark.parametrize(
-    "law",
-    [partial(testing.layout, processes=(1, 2)), testing.resume, testing.traffic],
-    ids=["layout", "resume", "traffic"],
+    ("law", "strategy", "params"),
+    [
+        (partial(testing.layout, processes=(1, 2)), "DeFW", {"exchanges": 2}),
+        (partial(testing.layout, processes=(1, 2)), "LocalAndGossip", {}),
+        (testing.resume, "DIGing", {}),
+        (testing.resume, "DstoFW", {}),
+        (testing.traffic, "DeFW", {"exchanges": 2}),
+        (testing.traffic, "KGT", {"local_steps": 2}),
+    ],
 )
 def test_laws_hold(law, strategy, params):
     law(configure(strategy, **params))

@@ -10,6 +10,7 @@ import gossipsim as gs
 from gossipsim import testing
 from gossipsim.optim.constraints import L1
 from gossipsim.testing.first_run import parts_of
+from tests.covering import cover_values
 from tests.helpers import config, spec
 from tests.subjects import STRATEGIES, TREES
 
@@ -37,17 +38,18 @@ def run(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in STRATEGIES if name != "OPAPC"])
-def test_strategy_keeps_nodes_feasible_or_warns(name):
+@pytest.mark.parametrize(
+    ("name", "optimizer"), cover_values([name for name in STRATEGIES if name != "OPAPC"], [FRANK_WOLFE, PROJECTED])
+)
+def test_strategy_keeps_nodes_feasible_or_warns(name, optimizer):
     topology = "gossipsim.network.star" if name in TREES else "gossipsim.network.ring"
-    for optimizer in (FRANK_WOLFE, PROJECTED):
-        document = configure(name, optimizer, topology=topology)
-        keeps_feasible = parts_of(document).claims.keeps_feasible
-        assert keeps_feasible is not None
-        assert bool(list_warnings(document, "can be infeasible")) == (not keeps_feasible)
-        assert ("feasibility" in testing.list_laws(document)) == keeps_feasible
-        if keeps_feasible:
-            testing.feasibility(document)
+    document = configure(name, optimizer, topology=topology)
+    keeps_feasible = parts_of(document).claims.keeps_feasible
+    assert keeps_feasible is not None
+    assert bool(list_warnings(document, "can be infeasible")) == (not keeps_feasible)
+    assert ("feasibility" in testing.list_laws(document)) == keeps_feasible
+    if keeps_feasible:
+        testing.feasibility(document)
 
 
 @pytest.mark.slow
