@@ -12,11 +12,13 @@ import signal
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from gossipsim.cli.commands.experiments import _parse_minutes
 from gossipsim.experiments.execution.slurm import split_runs
+from tests import warm
 from tests.cli.conftest import Workplace
 from tests.experiments.execution.machines import LOOP
 from tests.helpers import FULL_BATCHES, config
@@ -167,7 +169,7 @@ def test_time_limit_is_parsed_to_minutes() -> None:
 
 @pytest.mark.slow
 def test_two_jobs_share_the_runs_of_an_experiment(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))
+    monkeypatch.setattr("submitit.local.local.subprocess", SimpleNamespace(Popen=warm.Popen))
     place.write(
         "c.json",
         config(trainer=LOOP, strategy={"class": "mine.Breaks"}, grid={"strategy.params.how": ["raise", "not"]}),
