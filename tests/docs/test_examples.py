@@ -45,12 +45,29 @@ def write_titled(page: Path) -> None:
 WITH_PYTHON = [page for page in PAGES if any(block.language == "python" for block in blocks(page))]
 WITH_PYTHON.remove(ROOT / "docs" / "results.md")  # it continues another page; test_study.py runs both
 
+SHORTER_STUDIES = {
+    "tutorials/oracle_cost.md": {"40_000": "4_000", "seeds=range(5)": "seeds=range(2)", '"widen": 2': '"widen": 1'},
+    "tutorials/asynchronous.md": {"(0.1, 0.3, 1, 3, 10, 30)": "(1, 3)", "seeds=range(3)": "seeds=range(2)"},
+    "tutorials/strategy.md": {"steps=200": "steps=20", "seeds=range(3)": "seeds=range(2)"},
+}
+"""The replacements with which these pages run in CI. Before a release, they also run as they are."""
 
-@pytest.mark.slow
+RUNS = [
+    *(
+        pytest.param(page, SHORTER_STUDIES.get(name_page(page), {}), marks=pytest.mark.slow, id=name_page(page))
+        for page in WITH_PYTHON
+    ),
+    *(
+        pytest.param(ROOT / "docs" / name, {}, marks=pytest.mark.release, id=f"whole {name}")
+        for name in SHORTER_STUDIES
+    ),
+]
+
+
 @pytest.mark.filterwarnings("error:.*no effect")
-@pytest.mark.parametrize("page", WITH_PYTHON, ids=name_page)
-@pytest.mark.usefixtures("clone")
-def test_python_blocks_run(page: Path) -> None:
+@pytest.mark.parametrize(("page", "replacements"), RUNS)
+@pytest.mark.usefixtures("clone", "blank_plots")
+def test_python_blocks_run(page: Path, replacements: dict[str, str]) -> None:
     """In order, after what `gossipsim new` has written before."""
     if MINILM in page.read_text():
         download_or_skip(MINILM)
@@ -58,7 +75,10 @@ def test_python_blocks_run(page: Path) -> None:
     names: dict[str, Any] = {"__name__": page.stem}
     for block in blocks(page):
         if block.language == "python":
-            exec(compile("\n" * block.line + block.text, str(page), "exec"), names)
+            text = block.text
+            for old, new in replacements.items():
+                text = text.replace(old, new)
+            exec(compile("\n" * block.line + text, str(page), "exec"), names)
         for name, *arguments in command_lines(block.text) if block.language == "bash" else []:
             if name == "new":
                 assert CliRunner().invoke(app, [name, *arguments]).exit_code == 0

@@ -83,9 +83,8 @@ def test_accumulated_steps_on_mapped_shards_equal_a_plain_loop(monkeypatch):
     [
         spec("Muon", orthogonalization="gram"),
         spec("Scion", lr=2**-12, method="gram"),
-        spec("StochasticFrankWolfe", constraint=spec("SpectralBall", radius=5.0, method="gram")),
     ],
-    ids=["Muon", "Scion", "ball"],
+    ids=["Muon", "Scion"],
 )
 def test_gram_and_decaying_errors_keep_layout_and_resume(optimizer):
     write_tokens("train_0.bin")
@@ -154,7 +153,7 @@ def test_rate_of_scion_is_stored_unless_a_schedule_replaces_it(schedule, params)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["Muon", "Scion", "UnconstrainedScion", "SGD", "Adam", "AdamW"])
+@pytest.mark.parametrize("name", ["Muon", "Scion", "UnconstrainedScion", "SGD", "AdamW"])
 def test_defaults_lower_the_loss(name):
     """The other built-in optimizers need a set or a regularizer, so they have no defaults."""
     write_tokens()

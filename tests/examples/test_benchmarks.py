@@ -17,8 +17,6 @@ ROOT = Path(__file__).parents[2]
 ACCURACY = "local_test_accuracy_mean"
 ROW_BYTES = 4 * (785 * 64 + 65 * 10)
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def stored():
@@ -34,6 +32,7 @@ def read_runs(results, strategy, optimizer="SGD"):
     return sorted(results.winners.where(strategy=strategy, optimizer=optimizer).runs, key=lambda run: run.seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "methods", "starts", "seeds"), [("strategies_mnist", 32, 12 * 4, 10), ("strategies_shakespeare", 14, 3, 5)]
 )
@@ -46,6 +45,7 @@ def test_archive_is_the_whole_experiment_with_equal_starts(name, methods, starts
     assert not any(selection.at_edge for selection in results.selections)
 
 
+@pytest.mark.slow
 def test_page_has_the_leaderboards_of_the_archives(stored, stored_text):
     text = page.BENCHMARK_PAGE.read_text()
     assert page.fill_benchmark_page(stored, stored_text) == text
@@ -60,6 +60,7 @@ def test_page_has_the_leaderboards_of_the_archives(stored, stored_text):
     assert f"| {1 / 30:.2g} | {np.mean(losses):.3f} ± {np.std(losses, ddof=1):.3f} |" in text
 
 
+@pytest.mark.slow
 def test_findings_on_images_follow_from_the_runs(stored):
     assert {selection.metric for selection in stored.selections} == {"local_val_accuracy_mean"}
     for method, baseline, points in [
@@ -79,6 +80,7 @@ def test_findings_on_images_follow_from_the_runs(stored):
         assert stats.ttest_rel(ours, theirs).pvalue < 0.03
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("data_root")
 @pytest.mark.filterwarnings("ignore:.*(different versions|select)")
 @pytest.mark.parametrize("kind", ["strategy", "optimizer"])
@@ -106,6 +108,7 @@ mine = gs.run("""
     assert Path(f"my_{kind}.png").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("data_root")
 @pytest.mark.filterwarnings("ignore:.*different versions")
 def test_strategy_enters_the_benchmark_on_text(stored_text, tmp_path, monkeypatch, capsys):

@@ -84,7 +84,7 @@ def test_stored_run_is_reproduced_within_the_spread_of_the_seeds(stored, tmp_pat
     assert abs(run.last["test_accuracy"] - first.last["test_accuracy"]) <= np.ptp(read_accuracies(results))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("data_root")
 def test_script_trains_only_the_new_method_and_compares_it(stored, tmp_path, monkeypatch, capsys):
     """With one optimizer, one candidate and two seeds. That is another protocol, so it gets a remark."""
@@ -116,7 +116,7 @@ class Heavy(torch.optim.SGD):
         super().__init__(params, lr=lr, momentum=beta)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("data_root")
 @pytest.mark.filterwarnings("ignore:.*(may not be comparable|select)")
 def test_optimizer_is_added_as_on_the_page(stored, tmp_path, monkeypatch):

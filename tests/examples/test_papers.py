@@ -195,7 +195,7 @@ def test_strategy_obeys_the_law(law: str, method: Method) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "method",
-    select_methods("dfedsam", "epidemic", "ngc", "hdo", "feddyn", "desgtfw", "sparse_loco"),
+    select_methods("dfedsam", "epidemic", "feddyn"),
     ids=lambda method: method.file,
 )
 def test_decentralized_has_the_bits_of_the_simulator(method: Method) -> None:

@@ -1,4 +1,4 @@
-"""All faults with all ways to run: runs end in time, name the cause, leave nothing behind, and resume exactly."""
+"""Every fault, in several ways to run: runs end in time, name the cause, leave nothing behind, and resume exactly."""
 
 from __future__ import annotations
 
@@ -96,20 +96,41 @@ CASES = {
     ),
 }
 
-QUICK = {("kill", "forked"), ("exit", "forked"), ("launcher", "forked"), ("tear", "one process")}
-"""What represents the others where time is short."""
-
 MATRIX = [
-    pytest.param(name, mode, id=f"{name}-{mode}", marks=[] if (name, mode) in QUICK else pytest.mark.slow)
-    for name, case in CASES.items()
-    for mode in case.expected
+    ("kill", "one process", "file"),
+    ("kill", "forked", "file"),
+    ("kill", "torchrun", "script"),
+    ("segv", "forked", "script"),
+    ("exit", "one process", "script"),
+    ("exit", "forked", "file"),
+    ("raise", "forked", "script"),
+    ("raise", "torchrun", "file"),
+    ("oom", "forked", "file"),
+    ("stop", "forked", "file"),
+    ("stop", "torchrun", "file"),
+    ("hang", "forked", "file"),
+    ("hang", "torchrun", "script"),
+    ("launcher", "forked", "script"),
+    ("launcher", "torchrun", "file"),
+    ("tear", "one process", "file"),
+    ("tear", "forked", "file"),
+    ("disk", "one process", "script"),
+    ("disk", "torchrun", "file"),
+    ("corrupt", "one process", "script"),
+    ("corrupt", "forked", "file"),
+    ("kill, by gloo", "forked", "file"),
+    ("hang, by gloo", "forked", "file"),
 ]
+"""A fault, a way to run, and whether the experiment comes from a file or from a script."""
+
+
+def test_matrix_has_every_fault() -> None:
+    assert {name for name, _, _ in MATRIX} == set(CASES)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "mode"), MATRIX)
-@pytest.mark.parametrize("entrance", ["file", "script"])
-def test_each_fault_has_the_expected_outcome_in_each_mode(
+@pytest.mark.parametrize(("name", "mode", "entrance"), MATRIX)
+def test_each_fault_has_the_expected_outcome(
     entrance: str,
     name: str,
     mode: str,
@@ -133,6 +154,8 @@ def test_each_fault_has_the_expected_outcome_in_each_mode(
         _is_told(scene, outcome, expected.format(rank=case.rank), case.rank, alone=mode == "one process")
     if name == "hang":
         _tells_where_it_hangs(scene, outcome, mode)
+    if name == "segv":
+        _tells_where_it_crashed(scene)
     run = scene.go_on()
     assert run.status == "complete"
     assert files(run) == untouched
@@ -178,10 +201,7 @@ def _tells_where_it_hangs(scene: Scene, outcome: Outcome, mode: str) -> None:
         assert "in _hang_process" in scene.record()["error"]["traceback"]
 
 
-@pytest.mark.slow
-def test_crash_reports_its_location(scene: Scene) -> None:
-    scene.start("forked", experiment({"fault": "segv", **AT}))
-    scene.wait()
+def _tells_where_it_crashed(scene: Scene) -> None:
     traceback = scene.record()["error"]["traceback"]
     assert traceback.startswith("Fatal Python error: Segmentation fault")
     assert "in string_at" in traceback
@@ -210,8 +230,7 @@ def test_single_process_continues_after_being_stopped(scene: Scene, untouched: d
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", ["one process", "forked"])
-@pytest.mark.parametrize("times", [1, 2])
+@pytest.mark.parametrize(("times", "mode"), [(1, "one process"), (1, "forked"), (2, "forked")])
 def test_ctrl_c_stops_the_run(times: int, mode: str, scene: Scene, untouched: dict[str, bytes]) -> None:
     """Once: the run saves a checkpoint and stops after a round. Twice: it stops immediately."""
     hang = {"fault": "hang", **AT} | ({"seconds": 1} if times == 1 else {})

@@ -168,9 +168,12 @@ def hunt(corpus: Corpus, numbers: range, watch: Watch, say: Callable[[str], None
     assert 0.1 < plans / len(numbers) < 0.9, "most mutants are told apart late, not at their first character"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("numbers", [range(first, first + 50) for first in (0, 50, *range(1000, 1400, 50))], ids=str)
+@pytest.mark.parametrize(
+    "numbers",
+    [pytest.param(range(1000, 1050), marks=pytest.mark.slow), pytest.param(range(500), marks=pytest.mark.release)],
+    ids=str,
+)
 def test_mutants(corpus: Corpus, data_root: Path, numbers: range) -> None:
     """In a fork, because an audit hook cannot be removed and would slow down all later tests."""
     count_gpus()  # asks a process of its own, once
-    elsewhere(lambda: hunt(corpus, numbers, Watch()), seconds=10 * SECONDS)
+    elsewhere(lambda: hunt(corpus, numbers, Watch()), seconds=len(numbers) * SECONDS / 5)

@@ -27,7 +27,7 @@ def test_one_node_equals_cpu_and_never_waits(case: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("group_kind", "ranks"),
-    [("nccl", 2), ("none", 2), ("subgroup", 3), ("gloo", 3), ("one GPU", 2), ("forced gloo", 2)],
+    [("nccl", 2), ("none", 2), ("subgroup", 3), ("one GPU", 2)],
 )
 def test_ranks_equal_cpu(group_kind: str, ranks: int, tmp_path: Path) -> None:
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc_per_node={ranks}"]

@@ -27,10 +27,10 @@ CONFIG = config(
     spec("torch.optim.SGD", lr=0.05, momentum=0.9),
     name="hosts",
     nodes=8,
-    trainer={"steps": 400, "batch_size": 8, "log_every": 4, "eval_every": 200, "checkpoint_every": 100},
+    trainer={"steps": 120, "batch_size": 8, "log_every": 4, "eval_every": 60, "checkpoint_every": 30},
 )
 
-PACED = CONFIG | {"faults": [{"fault": "slow", "rank": 0, "seconds": 0.005}]}
+PACED = CONFIG | {"faults": [{"fault": "slow", "rank": 0, "seconds": 0.03}]}
 """The same run, which takes long enough on any machine to pull the cable."""
 
 
@@ -86,13 +86,13 @@ def test_run_survives_a_three_second_outage(hosts: Hosts, alone: Run, tmp_path: 
         hosts.cable("up")
         said = ends(jobs, END)
     assert [job.returncode for job in jobs] == [0, 0], said
-    assert before < 101, "the run was over before the cable was back"
+    assert before < 31, "the run was over before the cable was back"
     same(result(tmp_path), alone)
 
 
 def test_lost_packets_and_a_slow_line_only_take_longer(hosts: Hosts, tmp_path: Path) -> None:
     """A packet that is lost costs 0.2 s, after which TCP sends it again: not so many steps."""
-    trainer = CONFIG["trainer"] | {"params": CONFIG["trainer"]["params"] | {"steps": 100, "log_every": 20}}
+    trainer = CONFIG["trainer"] | {"params": CONFIG["trainer"]["params"] | {"steps": 40, "log_every": 20}}
     config = CONFIG | {"trainer": trainer}
     (tmp_path / "c.json").write_text(json.dumps(config))
     hosts.lose(percent=5)
@@ -130,12 +130,12 @@ def test_cut_link_ends_both_sides_in_time_and_names_the_lost_rank(hosts: Hosts, 
 
 def test_a_rank_that_is_lost_is_replaced_on_its_host(hosts: Hosts, alone: Run, tmp_path: Path) -> None:
     """On either host, and rank 0: torchrun starts all ranks again, and they go on."""
-    kills = [{"fault": "kill", "rank": rank, "step": step} for rank, step in ((3, 120), (0, 340))]
+    kills = [{"fault": "kill", "rank": rank, "step": step} for rank, step in ((3, 40), (0, 100))]
     (tmp_path / "c.json").write_text(json.dumps(CONFIG | {"faults": kills}))
     with hosts.running(tmp_path, timeout=30, restarts=2) as jobs:
         said = ends(jobs, START + 3 * END)
     assert [job.returncode for job in jobs] == [0, 0], said
-    assert [f"resuming from step {step}" in "".join(said) for step in (100, 300)] == [True, True]
+    assert [f"resuming from step {step}" in "".join(said) for step in (30, 90)] == [True, True]
     same(result(tmp_path), alone)
 
 

@@ -26,7 +26,7 @@ from gossipsim.world.rendezvous import join_torchrun
 from tests.helpers import config, spec
 from tests.hosts.hosts import Hosts, obstacle, read_delivered_bytes, read_sent_bytes
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))]
+pytestmark = pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))
 
 HOSTS = 4
 LENGTHS = (14, 22)
@@ -142,6 +142,8 @@ def list_cases() -> dict[str, Case]:
 
 CASES = list_cases()
 PARTS = 16
+KINDS_OF_MESSAGES = ["LocalThenGossip with Sign and buffers", "AllReduce collective=ring", "SendMasks with QSGD"]
+"""Gossip with a payload, a collective, and messages whose size varies."""
 
 
 def make_config(case: Case, steps: int) -> dict[str, Any]:
@@ -216,10 +218,15 @@ def test_cases_cover_every_strategy_and_compressor() -> None:
     assert set(COMPRESSORS) == builtin - {"Compressor"}
 
 
-@pytest.mark.parametrize("part", range(PARTS))
-def test_rounds_send_the_reported_bytes_to_neighbors(part: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "names",
+    [
+        pytest.param(KINDS_OF_MESSAGES, marks=pytest.mark.slow, id="kinds of messages"),
+        *(pytest.param(list(CASES)[part::PARTS], marks=pytest.mark.release, id=str(part)) for part in range(PARTS)),
+    ],
+)
+def test_rounds_send_the_reported_bytes_to_neighbors(names: list[str], tmp_path: Path) -> None:
     """One test for many cases: as separate tests, each worker of xdist would measure all of them."""
-    names = list(CASES)[part::PARTS]
     for name, rounds in measure_cases(names, tmp_path).items():
         check_rounds(name, rounds)
 

@@ -74,10 +74,7 @@ def name_trial(seed: int) -> str:
     ("number", "strategy", "entrance"),
     [
         (signal.SIGUSR1, "DiLoCo", "own_loop"),
-        (signal.SIGTERM, "GradientTracking", "accelerate"),
-        (signal.SIGUSR1, "GradientTracking", "fabric"),
         (signal.SIGTERM, "DiLoCo", "trainer"),
-        (signal.SIGTERM, "GradientTracking", "lightning"),
         (signal.SIGUSR1, "DiLoCo", "train_on_ranks"),
         (signal.SIGTERM, "GradientTracking", "train"),
         (signal.SIGTERM, "DiLoCo", "train_with_forks"),

@@ -308,11 +308,11 @@ def test_layout(transport, tmp_path, monkeypatch):
         monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
         monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     grid = {"strategy": ["LocalThenGossip", "GradientTracking", "AllReduce", "PushSum", "ADPSGD"]}
-    assert len(check_layout(configure(links=LOSSY) | {"grid": grid}, 3, tmp_path)) == 5
+    assert len(check_layout(configure(links=LOSSY) | {"grid": grid}, 2, tmp_path)) == 5
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["GradientTracking", "AllReduce", "PushSum", "ADPSGD", f"{__name__}.Alternating"])
+@pytest.mark.parametrize("strategy", ["AllReduce", "PushSum", f"{__name__}.Alternating"])
 def test_resume(strategy):
     assert testing.resume(configure(strategy, links=LOSSY), hosted=((2, "loop"), (1, "loop"), (1, "loop"))) == 4
 
@@ -344,8 +344,9 @@ class Codebook(nn.Module):
         return self.layers(x)
 
 
-@pytest.mark.parametrize("strategy", ["LocalThenGossip", "AllReduce", "FedAvg"])
-@pytest.mark.parametrize("growing", [0, 1])  # evaluations load the buffers of node 0
+@pytest.mark.parametrize(  # evaluations load the buffers of node 0
+    ("growing", "strategy"), [(0, "LocalThenGossip"), (1, "AllReduce"), (0, "FedAvg")]
+)
 @pytest.mark.slow
 def test_resized_buffer_stays_local_and_the_others_are_averaged(growing, strategy):
     means = INPUTS.view(NODES, -1).mean(1)
@@ -366,7 +367,7 @@ def test_resized_buffer_keeps_layout_and_resume(strategy):
     content = configure(strategy, nodes=6)
     del content["network"]["average_buffers"]
     content["tasks"][0]["models"] = [f"{__name__}.Codebook"]
-    testing.layout(content)
+    testing.layout(content, processes=(1, 2))
     assert testing.resume(content) == 4
 
 

@@ -45,29 +45,22 @@ def _compressed(name: str, strategy: str = "LocalThenGossip", **params: Any) -> 
     return config
 
 
-@pytest.mark.slow
-def test_layout_of_compressed_exchanges(tmp_path: Path) -> None:
-    config = experiment(LEARNER, "GT-atc", nodes=5, steps=4)
-    config["grid"] = {"network.compression": list(COMPRESSORS.values())}
-    assert len(check_layout(config, 3, tmp_path)) == len(COMPRESSORS)
-
-
 def _strategy(name: str, **params: Any) -> dict[str, Any]:
     return {"class": f"gossipsim.strategies.{name}", "params": params}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [3, 5])
-def test_payloads_over_gloo_keep_the_bits(processes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
-    config = experiment(LEARNER, "GT-atc", nodes=5, steps=4)
+@pytest.mark.parametrize("transport", ["shm", "gloo"])
+def test_layout_of_compressed_exchanges(transport: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if transport == "gloo":
+        monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    config = experiment(LEARNER, "GT-atc", nodes=5, steps=3, eval_every=None)
     config["grid"] = {"network.compression": list(COMPRESSORS.values())}
-    assert len(check_layout(config, processes, tmp_path)) == len(COMPRESSORS)
+    assert len(check_layout(config, 3, tmp_path)) == len(COMPRESSORS)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("compressor", [None, "low rank", "common rand-k"])
-@pytest.mark.parametrize("processes", [3, 5])
+@pytest.mark.parametrize(("processes", "compressor"), [(3, None), (3, "low rank"), (2, "common rand-k")])
 def test_servers_over_gloo_keep_the_bits(
     processes: int, compressor: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,11 +81,11 @@ def test_servers_over_gloo_keep_the_bits(
 
 @pytest.mark.slow
 def test_layout_of_choco(tmp_path: Path) -> None:
-    config = experiment(LEARNER, nodes=5, steps=4)
+    config = experiment(LEARNER, nodes=4, steps=3, eval_every=None)
     compressors = [compressor for name, compressor in COMPRESSORS.items() if not name.startswith("unbiased")]
     params = [{"compressor": compressor, "gamma": 0.2} for compressor in compressors]
     config["grid"] = {"strategy": [{"class": "gossipsim.strategies.CHOCO", "params": each} for each in params]}
-    assert len(check_layout(config, 5, tmp_path)) == len(compressors)
+    assert len(check_layout(config, 3, tmp_path)) == len(compressors)
 
 
 @pytest.mark.slow
@@ -118,7 +111,7 @@ def test_push_sum_weight_is_not_compressed(name: str) -> None:
     """Push-sum's weight is no parameter: it is 1 on a doubly stochastic W, and costs one number per edge."""
     config = _compressed(name, "push-sum", nodes=6)
     testing.traffic(config, processes=(1,))
-    testing.layout(config, processes=(1, 3))
+    testing.layout(config, processes=(1, 2))
     parts = Parts(plan(_compressed(name, "push-sum", nodes=6, dtype="float64")).runs[0])
     plain = Parts(plan(_compressed(name, nodes=6, dtype="float64")).runs[0])
     assert np.abs(testing.rounds.trajectory(parts, 4)[-1] - testing.rounds.trajectory(plain, 4)[-1]).max() <= 1e-12

@@ -183,11 +183,24 @@ def check_effect(option, run, without, case):
         assert has_no_state or has_warning or not np.array_equal(run.parameters(), without.parameters()), option
 
 
+def select_cases_with_every_option(cases):
+    missing = set(OPTIONS)
+    while missing:
+        case = max(cases, key=lambda case: len(missing.intersection(case)))
+        missing.difference_update(case)
+        yield case
+
+
 CASES = list(generate_cases(seed=3))
+IN_CI = list(select_cases_with_every_option(CASES))
+"""All pairs of options take a quarter of an hour, so they are a soak test."""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("case", CASES, ids=", ".join)
+@pytest.mark.parametrize(
+    "case",
+    [pytest.param(case, marks=pytest.mark.slow if case in IN_CI else pytest.mark.release) for case in CASES],
+    ids=", ".join,
+)
 def test_combination_is_refused_or_obeys_the_laws(case, tmp_path):
     """Options that are refused are left out, so they do not hide the pairs of the others."""
     strategy, *options = case

@@ -13,6 +13,7 @@ import pytest
 import gossipsim
 from gossipsim import testing
 from tests import warm
+from tests.covering import cover_values
 from tests.helpers import with_params
 from tests.laws.grids import check_layout, fingerprints
 from tests.subjects import (
@@ -46,12 +47,9 @@ def _usable(*topologies: str) -> list[str]:
 
 
 def _with_learners(first: str, others: Sequence[str], strategies: Collection[str] = STRATEGIES) -> list[Any]:
-    """One learner with all strategies, and in the slow suite others with some."""
-    some = [name for name in SOME if name in strategies]
-    return [
-        *((first, strategy) for strategy in strategies),
-        *(pytest.param(learner, strategy, marks=pytest.mark.slow) for learner in others for strategy in some),
-    ]
+    """One learner with all strategies, and the other learners with a few."""
+    few = [name for name in SOME[::3] if name in strategies]
+    return [*((first, strategy) for strategy in strategies), *cover_values(others, few)]
 
 
 def _matrix(learner: str, *topologies: str) -> dict[str, Any]:
@@ -65,11 +63,10 @@ def _matrix(learner: str, *topologies: str) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("learner", [CNN, FRANK_WOLFE])
-def test_layout_of_every_strategy(learner: str, tmp_path: Path) -> None:
-    """The same bytes on 1 and 2 processes."""
-    config = _matrix(learner, "Erdos-Renyi")
-    config["trainer"]["params"] |= {"local_eval": 2, "eval_every": None} if learner != CNN else {}
+def test_layout_of_every_strategy(tmp_path: Path) -> None:
+    """The same bytes on 1 and 2 processes, with Frank-Wolfe."""
+    config = _matrix(FRANK_WOLFE, "Erdos-Renyi")
+    config["trainer"]["params"] |= {"local_eval": 2, "eval_every": None}
     reference = check_layout(config, 2, tmp_path)
     digests = dict(zip(_usable("Erdos-Renyi"), (one["params_sha256"] for one in reference), strict=True))
     # W is doubly stochastic here, and the push methods are what they say they then are; all others differ
@@ -83,45 +80,44 @@ def test_layout_of_every_strategy(learner: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("strategy", TREES)
 def test_layout_of_strategies_on_trees(strategy: str) -> None:
     """The same bytes on 1, 2 and N processes."""
-    testing.layout(experiment(CNN, strategy, "star", nodes=5), processes=(1, 2, 5))
+    testing.layout(experiment(CNN, strategy, "star", nodes=4), processes=(1, 2, 4))
 
 
 @pytest.mark.slow
 def test_layout_of_every_optimizer(tmp_path: Path) -> None:
-    """The same bytes on 1 and 3 processes, combined with gradient tracking."""
-    config = experiment(strategy="GT-atc", nodes=4, steps=5)
+    """The same bytes on 1 and 2 processes, combined with gradient tracking."""
+    config = experiment(strategy="GT-atc", nodes=3, steps=3)
     tasks = [task for (task,) in OPTIMIZERS.values()]  # an experiment has each task once
     config["tasks"] = [one | {"task": with_params(one["task"], val_size=20 + k)} for k, one in enumerate(tasks)]
-    assert len(check_layout(config, 3, tmp_path)) == len(OPTIMIZERS)
+    assert len(check_layout(config, 2, tmp_path)) == len(OPTIMIZERS)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", CLOSURES)
 def test_layout_of_optimizers_with_a_closure(optimizer: str) -> None:
-    testing.layout(experiment(optimizer, nodes=4, steps=5), processes=(1, 3))
+    testing.layout(experiment(optimizer, nodes=3, steps=3), processes=(1, 2))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("position", "optimizer"), list(enumerate(OPTIMIZERS)))
-def test_every_optimizer_with_a_third_of_the_strategies(position: int, optimizer: str, tmp_path: Path) -> None:
-    """They run, and are not the same. Each strategy is combined with four optimizers or more."""
-    strategies = list(STRATEGIES.values())[position % 3 :: 3]
+def test_every_optimizer_with_a_sixth_of_the_strategies(position: int, optimizer: str, tmp_path: Path) -> None:
+    """They run, and are not the same. Each strategy is combined with two optimizers or more."""
+    strategies = list(STRATEGIES.values())[position % 6 :: 6]
     config = experiment(optimizer, topology="star", nodes=3, steps=4) | {"grid": {"strategy": strategies}}
     digests = {one["params_sha256"] for one in fingerprints(config, 1, tmp_path)}
-    assert len(digests) >= len(strategies) - 4  # a normalized direction hides what only scales it
+    assert len(digests) >= len(strategies) - 2  # a normalized direction hides what only scales it
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("part", "learner"), list(enumerate(3 * [CNN, FRANK_WOLFE])))
-def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(part: int, learner: str, tmp_path: Path) -> None:
-    """The same bytes on 1 and 3 processes, which share the nodes unevenly, and on the 8 ranks of a torchrun job."""
-    config = _matrix(learner, "ring")
+def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(tmp_path: Path) -> None:
+    """The same bytes on 1 and 3 processes, which share the nodes unevenly, and with a rank of torchrun per node."""
+    config = _matrix(CNN, "ring")
+    config["network"]["nodes"] = 4
     config["trainer"]["params"]["eval_every"] = None  # evaluations take most of the time, and two remain
-    config["grid"]["strategy"] = config["grid"]["strategy"][part::6]  # the test on 2 processes has all pairs
     reference = check_layout(config, 3, tmp_path)
     (tmp_path / "config.json").write_text(json.dumps(config))
     command = [
-        *(sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc_per_node=8"),
+        *(sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc_per_node=4"),
         *("-m", "gossipsim.runner", "--config", tmp_path / "config.json", "--workflow", tmp_path / "torchrun"),
     ]
     warm.run(command, check=True, timeout=1800, capture_output=True)
@@ -132,7 +128,7 @@ def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(part: int
 @pytest.mark.parametrize("learner", LEARNERS)
 def test_layout_of_every_learner(learner: str) -> None:
     """Also where nodes are split unevenly over processes."""
-    testing.layout(experiment(learner, "GT-atc", "star", nodes=7), processes=(1, 4))
+    testing.layout(experiment(learner, "GT-atc", "star", nodes=5), processes=(1, 2))
 
 
 @pytest.mark.slow
@@ -146,7 +142,7 @@ def test_layout_of_a_graph_with_weights_of_its_own() -> None:
     config = experiment(QUADRATIC, "GT-atc", nodes=7)
     topology = {"class": "gossipsim.network.BaseGraph", "params": {"k": 2}}
     config["network"] = {"nodes": 7, "topology": topology, "weights": "gossipsim.network.Own"}
-    testing.layout(config, processes=(1, 7))
+    testing.layout(config, processes=(1, 3))
 
 
 def _graph(name: str, **params: Any) -> dict[str, Any]:
@@ -171,7 +167,7 @@ def test_layout_of_random_and_finite_time_graphs(tmp_path: Path) -> None:
     topologies, weights = map(list, zip(*CHANGING.values(), strict=True))
     config = experiment(QUADRATIC, "GT-semi", nodes=6)
     config["zip"] = {"network.topology": topologies, "network.weights": weights}
-    assert len(check_layout(config, 4, tmp_path)) == len(CHANGING)
+    assert len(check_layout(config, 3, tmp_path)) == len(CHANGING)
 
 
 @pytest.mark.slow
@@ -184,8 +180,8 @@ def test_random_and_finite_time_graphs_keep_the_mean(name: str) -> None:
 
 @pytest.mark.slow
 def test_laws_of_ceca() -> None:
-    config = experiment("logistic task, Adam", nodes=7)
-    config["network"] = {"nodes": 7, "topology": "gossipsim.network.CECA"}
+    config = experiment("logistic task, Adam", nodes=5)
+    config["network"] = {"nodes": 5, "topology": "gossipsim.network.CECA"}
     config["strategy"] = "gossipsim.strategies.CECA"
     testing.check(config)
 
@@ -193,7 +189,8 @@ def test_laws_of_ceca() -> None:
 @pytest.mark.slow
 def test_layout_of_independent_starts_and_augmented_data() -> None:
     augment = {"class": "gossipsim.data.RandomShift", "params": {"pixels": 1}}
-    testing.layout(experiment(init="independent", augment=augment, log={"train_loss": 3, "learning_rate": 1}))
+    config = experiment(nodes=4, init="independent", augment=augment, log={"train_loss": 3, "learning_rate": 1})
+    testing.layout(config, processes=(1, 2))
 
 
 @pytest.mark.slow
@@ -209,8 +206,7 @@ def test_one_node_is_a_plain_loop(learner: str, strategy: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["LocalThenGossip", "GT-atc"])
-@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+@pytest.mark.parametrize(("optimizer", "strategy"), cover_values(OPTIMIZERS, ["GT-atc", "LocalThenGossip"]))
 def test_one_node_is_a_plain_loop_with_every_optimizer(optimizer: str, strategy: str) -> None:
     """Tracked Frank-Wolfe with one node is Frank-Wolfe, bit for bit."""
     testing.degenerate(experiment(optimizer, strategy), steps=6)

@@ -10,6 +10,7 @@ import pytest
 
 import gossipsim
 from gossipsim import testing
+from tests.covering import cover_values
 from tests.subjects import STRATEGIES, experiment
 
 N = 4
@@ -93,16 +94,8 @@ def _matrix(folder: Path, nodes: int) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_layout_of_every_model_of_links(tmp_path: Path) -> None:
-    reference = _check_layout(_matrix(tmp_path, N), tmp_path, 2)
+    reference = _check_layout(_matrix(tmp_path, N), tmp_path, 3)
     assert len({one["params_sha256"] for one in reference.values()}) == len(reference)  # no two models are the same
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("part", range(3))
-def test_layout_of_every_model_of_links_on_more_processes(part: int, tmp_path: Path) -> None:
-    config = _matrix(tmp_path, 8)
-    config["grid"]["network.links"] = config["grid"]["network.links"][part::3]
-    _check_layout(config, tmp_path, 3, 8)
 
 
 @pytest.mark.slow
@@ -125,8 +118,13 @@ def test_layout_of_a_network_with_dropout_and_mixed_optimizer_state(tmp_path: Pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["3 local steps", "GT-diging", "push-sum", "AllReduce"])
-@pytest.mark.parametrize("kind", ["one-sided drop, kept by the sender", "absences", "churn"])
+@pytest.mark.parametrize(
+    ("strategy", "kind"),
+    cover_values(
+        ["3 local steps", "GT-diging", "AllReduce", "push-sum"],
+        ["one-sided drop, kept by the sender", "absences", "churn"],
+    ),
+)
 def test_links_obey_relabelling_light_cone_and_traffic_laws(strategy: str, kind: str, tmp_path: Path) -> None:
     """What is lost belongs to the nodes, not to their numbers, reaches no further, and is counted where it is sent."""
     config = experiment("noisy quadratic, SGD with schedule and clipping", strategy, "ring", nodes=N)

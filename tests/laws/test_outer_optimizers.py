@@ -26,7 +26,7 @@ def test_laws_hold_with_muon_as_outer_optimizer(over: str) -> None:
     """It sees matrices, the output layer among them, and keeps a momentum that a resumed run has too."""
     config = _outside({"class": "gossipsim.optim.Muon", "params": {"lr": 0.02}}, over=over)
     testing.degenerate(config, steps=5)
-    testing.layout(config, processes=(1, 3))
+    testing.layout(config, processes=(1, 2))
     assert testing.resume(config, hosted=((2, "loop"), (1, "loop"), (1, "loop"))) == 2
 
 

@@ -1,7 +1,7 @@
 """The laws `layout` and `resume` over gloo, with one slow rank and with checkpoints between evaluations.
 
 Over gloo, ranks wait only for their neighbors, and records travel in the background until the next evaluation. Neither
-happens through shared memory, which the other laws use. No test here may rotate.
+happens through shared memory, which the other laws use.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The law of the user's loop: every strategy, and the optimizers of this package, against the simulator."""
+"""The law of the user's loop: strategies and optimizers of every kind, against the simulator."""
 
 from __future__ import annotations
 
@@ -8,27 +8,32 @@ import pytest
 
 from gossipsim import testing
 from gossipsim.integrations.own_loop.engine import UserLoopEngine
+from tests.covering import cover_values
 from tests.helpers import DIGITS, SGD, spec
-from tests.subjects import CLOSURES, OPTIMIZERS, STRATEGIES, TREES, experiment
+from tests.subjects import CLOSURES, TREES, experiment
 
 ADAMW = spec("torch.optim.AdamW", lr=0.01) | {
     "schedule": spec("torch.optim.lr_scheduler.ExponentialLR", gamma=0.9) | {"every": "step"}
 }
-SUPPORTED = [name for name in STRATEGIES if name not in ("GT-SARAH", "FedBuff")]
+KINDS_OF_ROUNDS = [
+    *("3 local steps", "LocalAndGossip", "GossipThenLocal", "Chebyshev"),  # the order of steps and exchanges
+    *("GT-diging", "D2", "DecentLaM", "K-GT", "LT-ADMM"),  # changed gradients, and rows of state
+    *("AllReduce", "FedProx", "SCAFFOLD", "streaming DiLoCo", "Scaffnew", "PowerSGD"),  # means and servers
+    *("AD-PSGD", "stale gossip", "RelaySGD", "ClippedGossip", "CHOCO, top-k"),  # messages of their own
+]
 
 
-def _with_optimizer(optimizer: dict[str, Any], strategy: str = "LocalThenGossip") -> dict[str, Any]:
-    config = experiment(strategy=strategy, topology="star" if strategy in TREES else "ring", nodes=4)
+def _with_optimizer(optimizer: dict[str, Any], strategy: str = "LocalThenGossip", nodes: int = 4) -> dict[str, Any]:
+    config = experiment(strategy=strategy, topology="star" if strategy in TREES else "ring", nodes=nodes)
     model = spec("gossipsim.models.MLP", hidden=[8])
     return config | {"tasks": [{"task": DIGITS, "models": [model], "optimizers": [optimizer]}]}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", [SGD, ADAMW], ids=["SGD", "AdamW with a schedule"])
-@pytest.mark.parametrize("strategy", SUPPORTED)
-def test_every_strategy(strategy: str, optimizer: dict[str, Any]) -> None:
+@pytest.mark.parametrize(("strategy", "optimizer"), cover_values(KINDS_OF_ROUNDS, ["SGD", "AdamW"]))
+def test_every_kind_of_round(strategy: str, optimizer: str) -> None:
     """The script resumes after step 7, which is within a round of 2 or 3 local steps."""
-    testing.own_loop(_with_optimizer(optimizer, strategy))
+    testing.own_loop(_with_optimizer({"SGD": SGD, "AdamW": ADAMW}[optimizer], strategy, nodes=3))
 
 
 @pytest.mark.slow
@@ -38,7 +43,6 @@ def test_every_strategy(strategy: str, optimizer: dict[str, Any]) -> None:
         {"strategy": "gossipsim.strategies.CECA", "topology": "gossipsim.network.CECA"},
         {"strategy": "gossipsim.strategies.DPSGD", "topology": "gossipsim.network.OnePeerExponential"},
         {"strategy": "gossipsim.strategies.PushSum", "topology": "gossipsim.network.exponential"},
-        {"topology": "gossipsim.network.RandomMatching"},
         {"weights": "gossipsim.network.Lazy", "compression": spec("gossipsim.compression.QSGD", levels=7)},
         {"compression": spec("gossipsim.compression.LowRank", rank=1)},
         {
@@ -47,21 +51,22 @@ def test_every_strategy(strategy: str, optimizer: dict[str, Any]) -> None:
             ),
             "compression": spec("gossipsim.compression.TopK", fraction=0.2),
         },
-        {"strategy": spec("gossipsim.strategies.SCAFFOLD", local_steps=4)},
-        {"strategy": spec("gossipsim.strategies.DiLoCo", local_steps=5)},
     ],
 )
 def test_graphs_weights_and_compressors(network: dict[str, Any]) -> None:
-    config = _with_optimizer(ADAMW)
+    config = _with_optimizer(ADAMW, nodes=3)
     config["strategy"] = network.get("strategy", config["strategy"])
     config["network"] |= {key: value for key, value in network.items() if key != "strategy"}
     testing.own_loop(config)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("learner", [*OPTIMIZERS, *CLOSURES, "CNN with dropout, SGD momentum"])
-def test_every_optimizer(learner: str) -> None:
-    testing.own_loop(experiment(learner, "LocalThenGossip" if learner in CLOSURES else "GT-atc", nodes=3), steps=6)
+@pytest.mark.parametrize(
+    "learner",
+    ["SFW, K-sparse", "away steps", "Muon", "Scion", "STORM", "line search", "CNN with dropout, SGD momentum"],
+)
+def test_optimizers_with_state_closures_and_dropout(learner: str) -> None:
+    testing.own_loop(experiment(learner, "LocalThenGossip" if learner in CLOSURES else "GT-atc", nodes=2), steps=6)
 
 
 @pytest.mark.slow

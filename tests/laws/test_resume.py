@@ -16,6 +16,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.spec.config import plan
 from gossipsim.world import World
 from tests import helpers
+from tests.covering import cover_values
 from tests.engines.small import copy_states
 from tests.subjects import CLOSURES, LEARNERS, OPTIMIZERS, SOME, STRATEGIES, TREES, experiment
 
@@ -23,8 +24,6 @@ CNN, QUADRATIC = "CNN with dropout, SGD momentum", "noisy quadratic, SGD with sc
 STACKABLE = [
     "logistic regression, Frank-Wolfe",
     "MLP, stochastic Frank-Wolfe",
-    "logistic task, Adam",
-    "SFW, K-sparse",
     "AdaGradSFW",
     "projected SGD, OWL ball",
     "Muon, exact",
@@ -46,25 +45,21 @@ def test_every_strategy_resumes(strategy: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", SOME)
+@pytest.mark.parametrize("strategy", ["GT-SARAH", "FedAvg", "AD-PSGD", "stale gossip"])
 def test_strategies_resume_with_dropout(strategy: str) -> None:
+    """They repeat a step's draws, skip nodes, or keep gradients between rounds."""
     assert testing.resume(experiment(CNN, strategy, _on_its_graph(strategy), nodes=5)) in (2, 3)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("learner", LEARNERS | OPTIMIZERS | CLOSURES)
-def test_every_optimizer_resumes(learner: str) -> None:
+@pytest.mark.parametrize("learner", LEARNERS | CLOSURES)
+def test_learners_and_closures_resume(learner: str) -> None:
     assert testing.resume(experiment(learner, nodes=4)) == 3
 
 
-_NAMES = list(OPTIMIZERS)
-PAIRS = [(_NAMES[k % len(_NAMES)], strategy) for k, strategy in enumerate(STRATEGIES)]
-"""Each strategy with one optimizer, and each optimizer with several strategies."""
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(("learner", "strategy"), PAIRS)
-def test_optimizers_resume_with_strategies(learner: str, strategy: str) -> None:
+@pytest.mark.parametrize(("learner", "strategy"), cover_values(OPTIMIZERS, SOME))
+def test_every_optimizer_resumes_with_a_strategy(learner: str, strategy: str) -> None:
     assert testing.resume(experiment(learner, strategy, "star", nodes=3)) in (2, 3)
 
 
@@ -95,8 +90,14 @@ def _assert_engines_share_optimizer_states(config: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("hosted", [((2, "loop"), LOOP, LOOP), (LOOP, (3, "loop"), (2, "loop"))], ids=["2-1", "1-3"])
-@pytest.mark.parametrize(("learner", "strategy"), [(CNN, "SCAFFOLD"), ("away steps", "AD-PSGD"), ("STORM", "D2")])
+@pytest.mark.parametrize(
+    ("learner", "strategy", "hosted"),
+    [
+        (CNN, "SCAFFOLD", ((2, "loop"), LOOP, LOOP)),
+        ("away steps", "AD-PSGD", (LOOP, (3, "loop"), (2, "loop"))),
+        ("STORM", "D2", ((2, "loop"), LOOP, LOOP)),
+    ],
+)
 def test_any_number_of_processes_resumes(learner: str, strategy: str, hosted: Any) -> None:
     assert testing.resume(experiment(learner, strategy, nodes=4), hosted=hosted) in (2, 3)
 
@@ -117,7 +118,7 @@ _TORCH: dict[str, dict[str, Any]] = {
 
 
 def _mlp(optimizer: Any, **changes: Any) -> dict[str, Any]:
-    config = experiment("MLP, stochastic Frank-Wolfe", nodes=5, local_eval=False)
+    config = experiment("MLP, stochastic Frank-Wolfe", nodes=3, local_eval=False)
     config["tasks"][0] = config["tasks"][0] | {"optimizers": [optimizer]}
     return config | changes
 

@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 import gossipsim as gs
+from tests.covering import cover_values
 from tests.integrations.own_loop.ranks import run_on_ranks
 from tests.laws.ordinary_models import (
     LAYERS,
@@ -87,8 +88,7 @@ def check_export(results, new_model, test=TEST):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", LAYERS)
-@pytest.mark.parametrize("run", [*list(RUNS)[:-1], pytest.param("two processes", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("run", "kind"), cover_values(RUNS, LAYERS))
 def test_returned_models_have_the_recorded_loss(run, kind):
     results = train(partial(make_model, kind), TWO_CLASSES, val=UNSEEN_CLASS, **RUNS[run])
     check_best_is_not_last(results)
@@ -155,8 +155,9 @@ class Memory(nn.Module):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
-@pytest.mark.parametrize(("counts", "expected"), [((1, 0, 2), [6, 6]), ((0, 1, 2), None), ((1, 1, 1), [7, 7])])
+@pytest.mark.parametrize(
+    ("counts", "expected", "processes"), [((1, 0, 2), [6, 6], 1), ((0, 1, 2), None, 2), ((1, 1, 1), [7, 7], 1)]
+)
 def test_buffers_are_averaged_only_if_their_shapes_are_equal(counts, expected, processes):
     sites = [make_data(4, seed) for seed in range(3)]
     for node, (inputs, _) in enumerate(sites):
@@ -208,8 +209,7 @@ ARCHITECTURES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ARCHITECTURES)
-@pytest.mark.parametrize("run", RUNS)
+@pytest.mark.parametrize(("run", "name"), cover_values(RUNS, ARCHITECTURES))
 def test_models_of_libraries_have_the_recorded_loss(run, name):
     build, draw_inputs = ARCHITECTURES[name]
     torch.manual_seed(0)
@@ -236,11 +236,19 @@ def check_own_loop(kind, strategy, rank):
     assert compute_loss(model, TEST) == expected
 
 
+def check_own_loops(strategy, rank):
+    for kind in LAYERS:
+        try:
+            check_own_loop(kind, strategy, rank)
+        except Exception as error:
+            error.add_note(f"with the layer {kind!r}")
+            raise
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", LAYERS)
 @pytest.mark.parametrize("strategy", ["DPSGD", gs.strategies.FedAvg(2)], ids=["gossip", "server"])
-def test_own_loop_gets_the_mean_of_its_ranks(strategy, kind):
-    run_on_ranks(2, partial(check_own_loop, kind, strategy))
+def test_own_loop_gets_the_mean_of_its_ranks(strategy):
+    run_on_ranks(2, partial(check_own_loops, strategy))
 
 
 @pytest.mark.parametrize("nodes", [1, 2])

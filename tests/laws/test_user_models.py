@@ -12,12 +12,10 @@ from torch.utils.data import TensorDataset
 
 from gossipsim import testing
 from tests import helpers
-from tests.subjects import CLOSURES, PLAIN_ON_ONE_NODE, STRATEGIES
+from tests.subjects import CLOSURES, STRATEGIES
 
 # torch's Adagrad builds sparse tensors without choosing whether to check them.
 pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
-
-QUICK = ("AllReduce", "GT-atc", "GT-momentum", "QG-DSGDm")
 
 OPTIMIZERS: dict[str, Any] = {
     "momentum": {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9, "weight_decay": 0.01}},
@@ -221,9 +219,9 @@ def test_one_node_is_a_plain_loop(subject: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "strategy", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in PLAIN_ON_ONE_NODE]
+    "strategy", ["AllReduce", "GT-atc", "GT-momentum", "QG-DSGDm", "DmSGD", "D2", "SCAFFOLD", "DiLoCo", "PowerSGD"]
 )
-def test_branches_with_every_strategy(strategy: str) -> None:
+def test_branches_with_strategies_that_change_the_gradient(strategy: str) -> None:
     testing.degenerate(_config("unused branches") | {"strategy": STRATEGIES[strategy]})
 
 

@@ -1,4 +1,4 @@
-"""Short soaks; `python -m tests.soak.kills` and `python -m tests.soak.runs --single 500` are the long ones."""
+"""Soak tests; `python -m tests.soak.kills` and `python -m tests.soak.runs --single 500` take longer."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SOAKS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("promise", SOAKS)
 def test_soak(promise: str) -> None:
     name, *arguments = SOAKS[promise]

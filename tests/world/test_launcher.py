@@ -204,7 +204,7 @@ def test_sixteen_ranks_connect_quickly(fork: Callable[..., Ranks]) -> None:
     assert max(message["seconds"] for message in messages) < 10
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.many_ranks
 @pytest.mark.parametrize("count", [132, 256])
 def test_many_ranks_connect_and_sum(fork: Callable[..., Ranks], count: int) -> None:

@@ -24,15 +24,13 @@ def fingerprints(config: dict[str, Any], processes: int, workflow: Path) -> list
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("part", "learner"), [(0, FRANK_WOLFE), (1, CNN), (2, FRANK_WOLFE)])
-def test_surplus_ranks_do_not_change_results_of_any_strategy(part: int, learner: str, tmp_path: Path) -> None:
+def test_surplus_ranks_do_not_change_results_of_any_strategy(tmp_path: Path) -> None:
     """One node on three ranks, which the last cell has use for: the bytes of one process."""
-    config = experiment(learner, topology="star", steps=4)
+    config = experiment(FRANK_WOLFE, topology="star", steps=4, eval_every=None)
     strategies = list(STRATEGIES.values())
-    chosen = strategies[part::3]
     config["zip"] = {
-        "strategy": [*chosen, *strategies[:2]],
-        "network.nodes": [*[1] * len(chosen), 2, 3],
+        "strategy": [*strategies, *strategies[:2]],
+        "network.nodes": [*[1] * len(strategies), 2, 3],
     }
     assert fingerprints(config, 3, tmp_path / "3") == fingerprints(config, 1, tmp_path / "1")
 
