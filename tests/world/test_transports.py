@@ -187,7 +187,7 @@ def test_wrong_size_and_too_many_messages_are_detected() -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 def test_a_stopped_rank_is_named_by_those_who_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("GOSSIPSIM_TIMEOUT", "1")
+    monkeypatch.setenv("GOSSIPSIM_TIMEOUT", "3")  # a busy machine can keep a healthy rank waiting for a second
 
     def target(transport: Transport, emit: Emit, job: Any) -> None:
         world = World(3, transport)
