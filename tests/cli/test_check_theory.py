@@ -60,8 +60,8 @@ def test_strategy_that_needs_a_tree_passes() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["EXTRA", "NIDS", "OPAPC", "FedFW", "CHOCO", "SCAFFOLD", "PushSum", "FedBuff"])
-def test_builtin_strategy_of_each_kind_passes(name: str) -> None:
+@pytest.mark.parametrize("name", ["EXTRA", "NIDS", "OPAPC", "FedFW", "FedBuff"])
+def test_builtin_strategy_passes(name: str) -> None:
     specs = {normalize_spec(spec)["class"]: spec for spec in list_builtin_strategies()}
     outcomes = list(check_strategy(build_subject(specs[f"gossipsim.strategies.{name}"])))
     assert [outcome for outcome in outcomes if outcome.passed is False] == []

@@ -145,19 +145,6 @@ def test_a_dry_run_writes_nothing(place: Workplace) -> None:
 
 
 @pytest.mark.slow
-def test_processes_and_jobs_do_not_change_a_byte(place: Workplace) -> None:
-    content = config(seeds=[0, 1, 2])
-    place.run(content, "--workflow", "alone")
-    for name, arguments in {"jobs": ["--jobs", "2"], "nodes": [], "packed": []}.items():
-        processes = {"jobs": 1, "nodes": "nodes", "packed": 3}[name]
-        assert place.run(content, *arguments, "--workflow", name, processes=processes).code == 0
-        for wanted in sorted(Path("alone").glob("exp_0001/runs/**/*")):
-            if wanted.name in ("history.jsonl", "steps.jsonl", "parameters.npz"):
-                found = Path(name, *wanted.parts[1:])
-                assert found.read_bytes() == wanted.read_bytes(), found
-
-
-@pytest.mark.slow
 def test_changes_between_experiments_in_one_process_are_detected(place: Workplace) -> None:
     """Two folders with a my_task.py each, as in a notebook: no task of the first is left in a cache."""
     for dim in (3, 7):

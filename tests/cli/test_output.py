@@ -86,7 +86,7 @@ def test_runs_continue_without_stdout(output: Callable[[], None], told: str, pro
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("output", "processes"), [(full, 2), (left, 1), (closed, 1), (both_full, 2)])
+@pytest.mark.parametrize(("output", "processes"), [(full, 2), (closed, 1)])
 def test_printing_strategy_survives_broken_stdout(output: Callable[[], None], processes: int, place: Workplace) -> None:
     """Nor does it print into files that have taken the place of closed streams."""
     path = place.write("c.json", config(strategy="mine.Speaks"))

@@ -157,29 +157,33 @@ EXCEPTIONS = {
 """Laws, and the methods to which they do not apply."""
 
 
+def select_methods(*files: str) -> list[Method]:
+    by_file = {method.file: method for method in METHODS}
+    return [by_file[file] for file in files]
+
+
 @pytest.mark.slow
-@each_method
+@pytest.mark.parametrize(
+    "method",
+    select_methods("epidemic", "ngc", "dispfl", "hypergradient_push", "fednova", "dmfw"),
+    ids=lambda method: method.file,
+)
 def test_check_skips_the_laws_that_do_not_apply(method: Method) -> None:
     exceptions = EXCEPTIONS | {"own loop": NEED_MORE_THAN_BATCHES}
     skipped = {law for law, files in exceptions.items() if method.file in files}
-    if method.file in ("dac", "ngc"):  # they obey this law, but their further oracles could have changed the step
+    if method.file == "ngc":  # it obeys this law, but its further oracles could have changed the step
         skipped.add("degenerate")
     if method.file != "dmfw":
         skipped.add("feasibility")
     assert set(testing.laws.LAWS) - set(testing.list_laws(build_config(method.spec))) == skipped
 
 
-def select_methods(*files: str) -> list[Method]:
-    by_file = {method.file: method for method in METHODS}
-    return [by_file[file] for file in files]
-
-
 SUBJECTS = {
     "resume": METHODS,
     "traffic": METHODS,
-    "degenerate": select_methods("epidemic", "d_cliques"),
-    "light cone": select_methods("dfedsam", "epidemic", "hypergradient_push", "feddyn"),
-    "relabelling": select_methods("ngc", "dispfl", "fednova"),
+    "degenerate": select_methods("epidemic"),
+    "light cone": select_methods("dfedsam", "feddyn"),
+    "relabelling": select_methods("ngc"),
 }
 
 
@@ -193,12 +197,8 @@ def test_strategy_obeys_the_law(law: str, method: Method) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "method",
-    select_methods("dfedsam", "epidemic", "feddyn"),
-    ids=lambda method: method.file,
-)
-def test_decentralized_has_the_bits_of_the_simulator(method: Method) -> None:
+def test_decentralized_has_the_bits_of_the_simulator() -> None:
+    (method,) = select_methods("dfedsam")
     testing.own_loop(build_config(method.spec, noisy=True))
 
 

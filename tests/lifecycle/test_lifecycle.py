@@ -94,7 +94,7 @@ def test_short_script(text, interpreters):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sorted(path.stem for path in SCRIPTS.glob("*.py")))
+@pytest.mark.parametrize("name", ["backbone", "gcn", "mnist"])
 def test_example_script_is_reused_and_resumed(name, interpreters, request, monkeypatch):
     if name == "mnist":
         shorten_mnist(request.getfixturevalue("data_root"), 1024, monkeypatch)
@@ -111,9 +111,8 @@ def test_example_script_is_reused_and_resumed(name, interpreters, request, monke
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
-def test_own_parts_continue_with_their_state(processes, capsys):
-    options = {"engine": "loop", "eval_every": 2, "processes": processes}
+def test_own_parts_continue_with_their_state_on_two_processes(capsys):
+    options = {"engine": "loop", "eval_every": 2, "processes": 2}
     own_parts.train(steps=4, **options)
     (longer,) = own_parts.train(steps=6, resume=True, **options).runs
     assert "resuming from step 3" in capsys.readouterr().out

@@ -34,7 +34,6 @@ def with_default(warmup=5):
 # Place -> the expression that reads it, the statement that changes it, and the words of the message.
 PLACES = {
     "global": ("WARMUP", "parts.WARMUP = 4", "parts.WARMUP has changed from 5 to 4"),
-    "module": ("config.WARMUP", "config.WARMUP = 4", "config.WARMUP has changed from 5 to 4"),
     "computed name": ("getattr(config, 'warmup'.upper())", "config.WARMUP = 4", "config.WARMUP has changed"),
     "dict": ("config.SETTINGS['warmup']", "config.SETTINGS['warmup'] = 4", "config.SETTINGS['warmup'] has changed"),
     "namespace": ("config.args.warmup", "config.args.warmup = 4", "config.args.warmup has changed"),

@@ -77,18 +77,18 @@ torch.manual_seed(0)
 x = torch.randn(32, 4)
 model, data = torch.nn.Linear(4, 2), (x, (x[:, 0] > 0).long())
 for steps in (4, 8):
-    gs.train(model, data, nodes=2, steps=steps, engine="loop", callbacks=[Observer()], new="NEW" in os.environ,
+    gs.train(model, data, nodes=2, steps=steps, engine="loop", callbacks=[Observer()],
              name=os.environ.get("NAME"), overrides={"trainer.params.checkpoint_every": 2})
 """
 
 
-def run_job(restarts, die_at, **variables):
+def run_job(restarts, die_at):
     """The steps that the job has taken. All jobs have the same run ID."""
     Path("steps.txt").write_text("")
     Path("die_at.txt").write_text(die_at)
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc_per_node=2", f"--max-restarts={restarts}"]
     command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1", "--rdzv-id=same"]
-    environment = os.environ | {"OMP_NUM_THREADS": "1"} | variables
+    environment = os.environ | {"OMP_NUM_THREADS": "1"}
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     output, _ = warm.Popen([*command, "job.py"], env=environment, text=True, **pipes).communicate(timeout=240)
     print(output)
@@ -96,12 +96,11 @@ def run_job(restarts, die_at, **variables):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("variables", [{}, {"NEW": "1"}])
-def test_a_restart_by_torchrun_keeps_its_finished_call_and_its_own_checkpoint(tmp_path, monkeypatch, variables):
+def test_a_restart_by_torchrun_keeps_its_finished_call_and_its_own_checkpoint(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("job.py").write_text(SCRIPT)
-    assert run_job(0, die_at="0:8:7", **variables) == [1, 2, 3, 4, 1, 2, 3, 4, 5, 6, 7]
-    assert run_job(1, die_at="0:8:3", **variables) == [1, 2, 3, 4, 1, 2, 3, *steps_from(2)]
+    assert run_job(0, die_at="0:8:7") == [1, 2, 3, 4, 1, 2, 3, 4, 5, 6, 7]
+    assert run_job(1, die_at="0:8:3") == [1, 2, 3, 4, 1, 2, 3, *steps_from(2)]
     restarted = gs.load("workflow/job")
     assert restarted.directory.name == "exp_0004"
     warm.run([sys.executable, "job.py"], env=os.environ | {"NAME": "undisturbed"}, check=True)

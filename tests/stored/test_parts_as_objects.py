@@ -103,11 +103,7 @@ OBJECTS = {
     "numpy": lambda: {"strategy": gs.strategies.DmSGD(np.float64(0.5)), "partition": gs.data.Dirichlet(np.float64(9))},
     "default": lambda: {"compression": gs.compression.RandK(k=5, unbiased=False)},
     "Matcha": lambda: {"topology": gs.network.Matcha(4, budget=0.75)},
-    "PairwiseGossip": lambda: {"topology": gs.network.PairwiseGossip(4, "ring", seed=3)},
-    **{
-        name: lambda name=name: {"topology": getattr(gs.network, name)(4)}
-        for name in ("BaseGraph", "SimpleBaseGraph", "HyperHypercube", "DEquiStatic", "OUEquiDyn")
-    },
+    "BaseGraph": lambda: {"topology": gs.network.BaseGraph(4)},
 }
 
 

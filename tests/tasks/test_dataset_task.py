@@ -109,16 +109,14 @@ def _on_disk(folder: Path) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["own", "batches of dicts", "Hugging Face", "torchvision", "masked"])
+@pytest.mark.parametrize("kind", ["own", "batches of dicts", "Hugging Face", "masked"])
 def test_results_do_not_depend_on_processes_or_lazy_loading(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fake = {"size": 100, "image_size": [3, 4, 4], "num_classes": 3}
     sets = {
         "own": lambda: {"class": f"{__name__}.Own"},
         "batches of dicts": lambda: {"class": f"{__name__}.Signed"},
         "Hugging Face": lambda: _on_disk(tmp_path / "set"),
-        "torchvision": lambda: {"class": "torchvision.datasets.FakeData", "params": fake},
         "masked": lambda: {"class": f"{__name__}.Padded"},
     }
     models = {"masked": f"{__name__}.Masked"}

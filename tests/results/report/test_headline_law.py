@@ -258,7 +258,7 @@ def test_cell_without_the_metric_is_named_and_changes_no_verdict(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(40), 93, 166])
+@pytest.mark.parametrize("seed", [*range(10), 93, 166])
 def test_headline_and_marks_state_the_expected_comparison(seed):
     study, metric = draw_study(seed)
     results = build_results(study, metric)

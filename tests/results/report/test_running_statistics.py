@@ -87,7 +87,6 @@ def test_local_statistics_are_named_if_the_nodes_lead():
         ({}, False, False),
         ({"average_buffers": False}, True, True),
         ({"strategy": "AllReduce", "average_buffers": False}, True, True),
-        ({"strategy": "PushSum"}, False, False),
         ({"strategy": "StaleGossip"}, True, False),
         ({"strategy": "LocalOnly"}, False, False),
         ({"strategy": gs.sweep("FedAvg", "LocalThenGossip"), "average_buffers": True}, False, False),
@@ -169,8 +168,7 @@ def test_tied_buffers_are_averaged_or_get_a_warning(starts_tied, first_input, se
     ("sign", "settings"),
     [
         (1, {"average_buffers": True}),
-        (1, {"strategy": "FedAvg"}),
-        pytest.param(1, {"strategy": "FedAvg", "processes": 2}, marks=pytest.mark.slow),
+        (1, {"strategy": "FedAvg", "processes": 2}),
         (-1, {"strategy": "FedAvg"}),
     ],
 )

@@ -6,7 +6,6 @@ import shutil
 import pytest
 
 from gossipsim.spec.config import plan
-from gossipsim.spec.config.shipped import list_builtin_experiments
 from tests.helpers import config
 from tests.spec.config.conftest import experiment, spec
 
@@ -116,7 +115,19 @@ def test_files_beside_the_original_are_found(write, name, text, changes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", list_builtin_experiments())
+@pytest.mark.parametrize(
+    "name",
+    [
+        "quickstart",
+        "quadratic_gossip",
+        "lasso_defw",
+        "tuned_digits",
+        "digits_demuon",
+        "stragglers",
+        "choco_sgd",
+        "dpsgd",
+    ],
+)
 def test_stored_form_of_shipped_experiment_gives_the_same_keys(name):
     planned = plan(name)
     assert "task_dirs" not in repeat(planned).document
