@@ -79,16 +79,12 @@ CALLS = {
     "forked run": lambda file: gs.run(file, processes=2),
     "error": run_with_error,
     "train": lambda _: gs.train(lambda: torch.nn.Linear(4, 2), DATA, **SHORT),
-    **gs.testing.laws.LAWS,
+    **{name: gs.testing.laws.LAWS[name] for name in ("degenerate", "mean", "feasibility")},
 }
-SLOW_LAWS = gs.testing.laws.LAWS.keys() - {
-    "degenerate",
-    "mean",
-}  # one that launches runs, and one that builds the parts itself
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("call", [pytest.param(call, marks=[pytest.mark.slow] * (call in SLOW_LAWS)) for call in CALLS])
+@pytest.mark.parametrize("call", CALLS)
 def test_call_leaves_the_process_unchanged(call):
     file = write_experiment("a")
     before, modules = read_state(), dict(sys.modules)

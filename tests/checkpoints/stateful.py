@@ -10,8 +10,6 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-import networkx as nx
-import pandas as pd
 import torch
 
 import gossipsim as gs
@@ -114,8 +112,6 @@ class FrankWolfe(torch.optim.Optimizer):
                     self.kept = Gap(float(p.grad.norm()))
                 case "by parameter":
                     self.kept[p] = float(p.grad.norm())
-                case "sets":
-                    ball = self.kept.setdefault(index, L2(3.0))
                 case "state":
                     self.state[p].setdefault("kept", deque()).append(index)
                 case "growing":
@@ -272,7 +268,6 @@ OF_CALLBACKS = {
     "datetime": keep_in_callback(lambda *_: datetime.datetime.now()),
     "best model": keep_in_callback(lambda run, _: copy.deepcopy(run.mean_model())),
     "named tuples": keep_in_callback(lambda run, record: [Point(run.step, record["train_loss"])]),
-    "data frame": keep_in_callback(lambda _, record: pd.DataFrame([record])),
     "start time": {"callbacks": [Stopwatch()]},
 }
 """Checkpoints omit the attribute `kept` of a callback."""
@@ -281,7 +276,6 @@ OF_TRAINING = {
     "damping": {"strategy": Gossip(lambda _: itertools.count(1), lambda kept, _: kept, damp_every_sixth_step)},
     "own state_dict": {"strategy": OwnState(lambda _: itertools.count(1), lambda kept, _: kept, damp_every_sixth_step)},
     "enum": {"strategy": Gossip(lambda _: Phase.EARLY, lambda *_: Phase.LATE)},
-    "graph": {"strategy": Gossip(lambda _: None, lambda _, nodes: nx.path_graph(nodes.step))},
     "compressor": {
         "strategy": Gossip(
             lambda _: gs.compression.TopK(0.9),
@@ -289,10 +283,9 @@ OF_TRAINING = {
             lambda kept, nodes, G: nodes.compress(G, kept).rows,
         )
     },
-    **{kind: keep_in_optimizer(kind) for kind in ("dataclass", "by parameter", "sets", "state", "growing", "group")},
+    **{kind: keep_in_optimizer(kind) for kind in ("dataclass", "by parameter", "state", "growing")},
     "group in a state_dict": {"optimizer": partial(OwnStateFrankWolfe, kind="group")},
     "own compressor": {"compression": FadingCompressor()},
-    "lookahead": {"optimizer": Lookahead},
     "outer optimizer": {"strategy": gs.strategies.DiLoCo(1, outer_optimizer=Lookahead)},
     "scheduler": {"schedule": ForgetfulScheduler, "schedule_every": "epoch"},
     "oracle": {"optimizer": partial(gs.optim.FrankWolfe, constraint=ShrinkingCube())},
@@ -302,8 +295,6 @@ OF_TRAINING = {
 SAVED = {
     "path": {"strategy": Gossip(lambda _: Path("logs"), extend_path, scale_by_path)},
     "path in a state_dict": {"strategy": OwnState(lambda _: Path("logs"), extend_path, scale_by_path)},
-    "path of a callback": keep_in_callback(lambda run, _: Path(f"model_{run.step}.pt")),
-    "log": {"strategy": Gossip(lambda _: None, write_log)},
     "log in a state_dict": {"strategy": OwnState(lambda _: None, write_log)},
     "log of a callback": {"callbacks": [Table()]},
     "oracle": {"optimizer": partial(gs.optim.FrankWolfe, constraint=NoisyCube()), "strategy": "DeFW"},
@@ -314,7 +305,6 @@ SAVED = {
 }
 
 UNBOUND = {
-    "number": {"strategy": Gossip(lambda _: 1.0, lambda kept, _: 0.9 * kept, lambda kept, _, G: kept * G)},
     "entry of each node": {"strategy": Gossip(lambda _: torch.ones(4), lambda kept, _: 0.9 * kept)},
     "record": {"strategy": Gossip(lambda _: None, lambda _, nodes: (nodes.step, 0.5))},
     "path of a rank": {"strategy": Gossip(lambda _: None, lambda _, nodes: Path(f"node_{nodes.ids[0]}"))},

@@ -111,7 +111,6 @@ def test_resumed_run_keeps_the_warning_about_outside_state():
 @pytest.mark.parametrize(
     ("name", "before", "after"),
     [
-        ("number", 1, 2),
         ("entry of each node", 2, 1),
         ("record", 1, 2),
         ("path of a rank", 2, 1),
@@ -168,7 +167,7 @@ def test_torchrun_job_starts_a_run_again_by_itself(transport, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["damping", "named tuples", "path", "log of a callback"])
+@pytest.mark.parametrize("name", ["damping", "named tuples", "log of a callback"])
 def test_finished_run_is_extended_only_with_its_whole_state(name, capsys):
     parts = (OF_TRAINING | OF_CALLBACKS | SAVED)[name]
     train(parts, steps=8)

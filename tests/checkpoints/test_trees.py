@@ -86,7 +86,9 @@ def _tree_of(node: int) -> Tree:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("write", "read"), [(1, 7), (2, 3), (7, 1)])
+@pytest.mark.parametrize(
+    ("write", "read", "way"), [(1, 7, "shared"), (2, 3, "gloo"), (7, 1, "shared")], indirect=["way"]
+)
 def test_trees_are_readable_by_any_number_of_processes(
     write: int, read: int, way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

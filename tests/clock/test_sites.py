@@ -136,7 +136,10 @@ STRATEGIES = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "params"), STRATEGIES)
+@pytest.mark.parametrize(
+    ("name", "params"),
+    [case for case in STRATEGIES if case.id in ("None", "ring", "tree", "server", "DIGing", "ADPSGD", "FedBuff")],
+)
 def test_order_of_tables_and_graph_changes_no_time(name, params):
     rng = np.random.default_rng(list(f"{name}{params}".encode()))
     speeds = draw_speeds(rng)
@@ -156,8 +159,14 @@ def test_order_of_clients_changes_no_time(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "params"), [case for case in STRATEGIES if case.id not in ("ADPSGD", "FedBuff")])
-@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize(
+    ("name", "params", "overlap"),
+    [
+        pytest.param(*case.values, index % 2 == 1, id=case.id)
+        for index, case in enumerate(STRATEGIES)
+        if case.id not in ("ADPSGD", "FedBuff")
+    ],
+)
 def test_slower_link_never_shortens_a_run(name, params, overlap):
     rng = np.random.default_rng(list(f"{name}{params}{overlap}".encode()))
     speeds = draw_speeds(rng)

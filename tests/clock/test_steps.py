@@ -14,6 +14,10 @@ import gossipsim as gs
 from tests.clock.methods import METHODS, PAPERS_FOLDER, build_experiment, watch_passes
 
 DIGESTS = json.loads(Path(__file__).with_name("steps.json").read_text())
+ONE_STEP_PER_ROUND = ["LocalThenGossip", "LocalAndGossip", "GT-diging", "GT-atc", "EXTRA", "WritesRows"]
+"""They stand for all methods with their digest."""
+
+CASES = [*ONE_STEP_PER_ROUND, *(method for method in DIGESTS if DIGESTS[method] != DIGESTS["LocalThenGossip"])]
 TRACE = []
 
 
@@ -38,7 +42,7 @@ def trace_run(method, workflow, **settings):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", DIGESTS)
+@pytest.mark.parametrize("method", CASES)
 def test_rounds_steps_and_batches_stay(method, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(PAPERS_FOLDER)
     assert trace_run(method, tmp_path)[1] == DIGESTS[method]

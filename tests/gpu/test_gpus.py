@@ -90,8 +90,12 @@ CASES = {
 }
 
 REPRESENTATIVES = {
-    *("MoTEF", "push-sum", "streaming DiLoCo", "SCAFFOLD", "FedFW", "lost messages", "Byzantine nodes"),
-    *("Muon, auto", "line search, loop", "merge and average", "a metric of whole sets"),
+    "MoTEF",
+    "lost messages",
+    "Byzantine nodes",
+    "line search, loop",
+    "merge and average",
+    "a metric of whole sets",
 }
 """The other cases are for a real card. `pytest -m gpu` runs them all."""
 

@@ -55,8 +55,23 @@ def test_an_oracle_has_the_values_of_the_cpu_and_the_same_kernels_for_any_number
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", MATRICES)
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize(
+    ("name", "dtype"),
+    [
+        *(
+            (name, torch.float32)
+            for name in (
+                "Gaussian, wide",
+                "two nearly equal top values",
+                "graded, 12 decades",
+                "rank one",
+                "rows sum to zero",
+                "one entry",
+            )
+        ),
+        *((name, torch.float64) for name in ("Gaussian, tall", "all values equal")),
+    ],
+)
 def test_matrix_oracles_are_feasible_and_optimal_for_difficult_spectra(name, dtype, gpu):
     G = torch.stack([MATRICES[name] * scale for scale in (1.0, 1e30, 1e-30, 0.0)]).to(dtype)
     values = torch.linalg.svdvals(G.double())

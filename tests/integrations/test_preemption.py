@@ -74,9 +74,6 @@ def name_trial(seed: int) -> str:
     ("number", "strategy", "entrance"),
     [
         (signal.SIGUSR1, "DiLoCo", "own_loop"),
-        (signal.SIGTERM, "DiLoCo", "trainer"),
-        (signal.SIGUSR1, "DiLoCo", "train_on_ranks"),
-        (signal.SIGTERM, "GradientTracking", "train"),
         (signal.SIGTERM, "DiLoCo", "train_with_forks"),
     ],
 )

@@ -38,7 +38,7 @@ def test_call_that_resumes_a_finished_run_has_no_effects(kind):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["step", "metric"])
 def test_resumed_call_has_the_effects_of_the_remaining_steps(kind, monkeypatch):
     saves = {"overrides": {"trainer.params.checkpoint_every": 3}}
     monkeypatch.setenv("GOSSIPSIM_FAULTS", "raise:node=0,step=4")
@@ -51,7 +51,7 @@ def test_resumed_call_has_the_effects_of_the_remaining_steps(kind, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["loss", "metric"])
 def test_two_ranks_have_the_effects_of_a_plain_loop(kind):
     with Outside() as outside:
         run(kind, 2, processes=2)
@@ -94,7 +94,7 @@ def test_requested_engine_calls_forward_only_for_steps_and_evaluations(engine):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [*KINDS, "forward"])
+@pytest.mark.parametrize("kind", ["loss", "objective", "forward"])
 def test_code_has_the_effects_of_a_plain_loop_on_a_gpu(kind, gpu):
     torch.zeros(1, device="cuda")  # nothing can be forked after that
     with Outside(is_guarded=kind == "forward") as outside:

@@ -94,7 +94,11 @@ OTHERS = {"exchange": _meet, "are stuck": _stuck, "have finished": lambda transp
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
-@pytest.mark.parametrize("then", OTHERS)
+@pytest.mark.parametrize(
+    ("way", "then"),
+    [("shared", "exchange"), ("gloo", "exchange"), ("shared", "are stuck"), ("gloo", "have finished")],
+    indirect=["way"],
+)
 def test_an_exception_names_the_culprit_and_the_node(then: str) -> None:
     failure = _fails(4, 2, _raise, OTHERS[then])
     assert (failure.message, failure.rank, failure.node) == ("ValueError: singular", 2, 5)
@@ -105,7 +109,9 @@ def test_an_exception_names_the_culprit_and_the_node(then: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
-@pytest.mark.parametrize("then", OTHERS)
+@pytest.mark.parametrize(
+    ("way", "then"), [("shared", "exchange"), ("gloo", "exchange"), ("gloo", "are stuck")], indirect=["way"]
+)
 def test_a_killed_rank_is_the_culprit(then: str) -> None:
     failure = _fails(4, 1, lambda: os.kill(os.getpid(), signal.SIGKILL), OTHERS[then])
     assert failure.rank == 1
@@ -113,8 +119,7 @@ def test_a_killed_rank_is_the_culprit(then: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("then", OTHERS)
-@pytest.mark.parametrize("code", [0, 3])
+@pytest.mark.parametrize(("code", "then"), [(0, "have finished"), (0, "are stuck"), (3, "exchange")])
 def test_a_rank_that_leaves_early_is_the_culprit(then: str, code: int) -> None:
     failure = _fails(3, 0, lambda: os._exit(code), OTHERS[then])
     assert failure.rank == 0

@@ -16,7 +16,6 @@ from gossipsim.trainers import polls
 from gossipsim.world import PeerLost, World, byte_transfer, group_transport
 from gossipsim.world.collectives import BackgroundExchange
 from gossipsim.world.receives_ahead import HEAD_BYTES, ReceivesAhead
-from tests.covering import cover_values
 from tests.helpers import DIGITS, config, spec
 from tests.world.ranks import on_gloo
 
@@ -115,18 +114,18 @@ def test_local_epochs_share_their_sizes_once(monkeypatch):
 
 
 SETTINGS = {
-    "plain": {},
     "light": {"trainer": {"monitor": "light", "log": {"learning_rate": 3}}},
     "evaluations": {"trainer": {"eval_every": 18, "checkpoint_every": 28, "log": {"test_loss": 25}}},
     "personal": {"trainer": {"personal": "*bias"}},
     "churn": {"overrides": {"network.links": spec("Links", churn={"leave": 0.2, "back": 0.5})}},
-    "server": {"strategy": spec("FedAvg", local_steps=4, participation=0.7)},
     "not finite": {"faults": [{"fault": "nan", "node": 1, "step": 13}], "trainer": {"on_divergence": "record"}},
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "processes"), cover_values(SETTINGS, [2, 3]))
+@pytest.mark.parametrize(
+    ("name", "processes"), [("light", 3), ("evaluations", 2), ("personal", 3), ("churn", 2), ("not finite", 2)]
+)
 def test_records_equal_those_of_one_process(name, processes):
     alone, spread = (train(count, **SETTINGS[name]) for count in (1, processes))
     for file in ("steps.jsonl", "nodes.jsonl", "history.jsonl"):

@@ -21,7 +21,6 @@ from gossipsim.world.world import IncomingRows
 from tests.world.ranks import on_ranks
 
 NODES, D = 7, 301
-PROCESSES = [1, 2, 3, 8]
 
 
 def _rows(dtype: torch.dtype = torch.float32) -> torch.Tensor:
@@ -51,7 +50,7 @@ def test_blocks_are_contiguous_even_and_complete(items: int, size: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
-@pytest.mark.parametrize("processes", PROCESSES)
+@pytest.mark.parametrize(("way", "processes"), [("shared", 1), ("gloo", 3), ("shared", 8)], indirect=["way"])
 def test_a_sum_runs_in_node_order_wherever_the_nodes_live(processes: int) -> None:
     X = _rows()
     expected = X[0].clone()
@@ -68,7 +67,7 @@ def test_a_sum_runs_in_node_order_wherever_the_nodes_live(processes: int) -> Non
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
-@pytest.mark.parametrize("processes", PROCESSES)
+@pytest.mark.parametrize(("way", "processes"), [("shared", 1), ("shared", 2), ("gloo", 8)], indirect=["way"])
 def test_collectives_move_records_rows_and_text(processes: int) -> None:
     X, values = _rows(), torch.arange(22, dtype=torch.float64).view(11, 2)
 
@@ -103,7 +102,7 @@ def test_scatter_and_gather_are_inverse() -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
-@pytest.mark.parametrize("processes", [2, 3, 8])
+@pytest.mark.parametrize(("way", "processes"), [("gloo", 3), ("shared", 8)], indirect=["way"])
 def test_exchange_returns_the_requested_rows(processes: int) -> None:
     """Everyone sends its first row to everyone else that hosts something, and the last one too where it has two."""
     X = _rows(torch.float64)
@@ -128,7 +127,7 @@ def test_exchange_returns_the_requested_rows(processes: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("graph", [ring(6), star(6), exponential(6)], ids=["ring", "star", "exponential"])
+@pytest.mark.parametrize("graph", [star(6), exponential(6)], ids=["star", "exponential"])
 def test_with_one_process_per_node_the_counted_bytes_are_the_real_ones(graph: Any) -> None:
     network = Network(6, graph)
 

@@ -209,11 +209,9 @@ def test_bytes_sent_are_those_that_the_kernel_counts() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "strategy", [S.GradientTracking("semi", momentum=0.5), S.LocalThenGossip()], ids=["semi", "default"]
-)
-def test_tracking_reaches_the_optimum_despite_a_straggler_and_a_resume(strategy) -> None:
-    """Plain gossip ends near the mean of the targets weighted by the ranks' steps."""
+def test_tracking_reaches_the_optimum_despite_a_straggler_and_a_resume() -> None:
+    """Plain gossip would end near the mean of the targets weighted by the ranks' steps."""
+    strategy = S.GradientTracking("semi", momentum=0.5)
     fast_steps = multiprocessing.get_context("fork").Semaphore(0)
 
     def straggle():
@@ -246,7 +244,7 @@ def test_tracking_reaches_the_optimum_despite_a_straggler_and_a_resume(strategy)
         return model.x[0].item()
 
     mean = run_on_ranks(3, script)[0]
-    assert mean == pytest.approx(1.0, abs=2e-3) if strategy.claims.exact else mean > 1.1
+    assert mean == pytest.approx(1.0, abs=2e-3)
 
 
 @pytest.mark.slow

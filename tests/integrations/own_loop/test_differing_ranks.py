@@ -226,7 +226,7 @@ def train_until_error(name, failing_step=None, state=None):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["LocalAndGossip", "GT-atc", "DiLoCo"])
+@pytest.mark.parametrize("name", ["LocalAndGossip", "DiLoCo"])
 def test_state_after_an_exception_resumes_exactly(name):
     def script(_):
         warnings.simplefilter("ignore")

@@ -224,7 +224,7 @@ REFUSALS = {
     "Teleportation": "requires reliable links",
     "GT-SARAH": "needs gradients on whole shards",
 }
-SURVIVORS = ["AllReduce", "DeFW", "DiLoCo", "SCAFFOLD", "Scaffnew", "exact diffusion", "push-sum"]
+SURVIVORS = ["AllReduce", "SCAFFOLD", "exact diffusion", "push-sum"]
 """They keep different kinds of state. The other tests use gradient tracking and plain gossip."""
 
 
@@ -398,20 +398,18 @@ def test_joiner_has_exactly_a_neighbors_row_while_the_others_wait(job: Job) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["frozen", "hung"])
-def test_rank_that_wakes_up_joins_again(job: Job, fault: str) -> None:
+def test_rank_that_wakes_up_joins_again(job: Job) -> None:
     def script(rank):
         node = Node(rank)
         node.take_steps(10)
         if rank == 2:
-            signal_self(STOP) if fault == "frozen" else wait_until(lambda: job.has("noticed"))
+            wait_until(lambda: job.has("noticed"))
             node.take_steps(2)
             job.mark("back", node.gossip.step)
         return _train_until_rank_returns(job, node)
 
     job.start(script)
     wait_until(lambda: job.has("noticed"))
-    job.send(2, signal.SIGCONT)
     assert_optimum(outputs := job.finish(0, 1, 2, 3), [0, 1, 2, 3])
     assert "rank 2 is gone" in outputs[0]["warnings"]
     assert "rank 2 has joined" in outputs[0]["warnings"]

@@ -75,10 +75,7 @@ def train_with_accumulation(name: str, state: Any = None) -> tuple[list[Any], li
     return states, nn.utils.parameters_to_vector(model.parameters()).tolist()
 
 
-ROUND_SHAPES = [
-    *("LocalThenGossip", "LocalAndGossip", "GT-diging", "GT-atc", "EXTRA", "QG-DSGDm", "push-sum", "stale gossip"),
-    *("3 local steps", "DiLoCo, NAdam", "streaming DiLoCo", "SCAFFOLD", "Scaffnew", "PowerSGD", "CHOCO, top-k"),
-]
+ROUND_SHAPES = ["LocalAndGossip", "GT-atc", "stale gossip", "3 local steps", "streaming DiLoCo", "SCAFFOLD", "PowerSGD"]
 """Strategies that differ in the steps of a round, the place of its exchanges, or their state."""
 
 

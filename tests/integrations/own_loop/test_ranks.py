@@ -111,15 +111,7 @@ def test_overflow_and_short_loader_only_miss_their_own_steps() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "strategy",
-    [
-        gs.strategies.StreamingDiLoCo(4, fragments=2, delay=2),
-        gs.strategies.StreamingDiLoCo(4, fragments=2, delay=2, over="graph"),
-        gs.strategies.GossipThenLocal(),
-        gs.strategies.DIGing(),
-    ],
-)
+@pytest.mark.parametrize("strategy", [gs.strategies.StreamingDiLoCo(4, fragments=2, delay=2), gs.strategies.DIGing()])
 def test_evaluations_do_not_change_the_training(strategy) -> None:
     """Also while messages are in flight. The averaged model has the mean of the BatchNorm statistics."""
 

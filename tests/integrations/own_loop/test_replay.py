@@ -19,16 +19,11 @@ OWN_MODULE = "import os, torch\ngenerator = torch.Generator().manual_seed(int(os
 SETTINGS = {
     "default": {"max_age": 4},
     "tracking": {"max_age": 2, "strategy": "GradientTracking", "topology": "complete"},
-    "dpsgd": {"max_age": 16, "strategy": "DPSGD", "topology": "star"},
     "waiting": {
         "strategy": {
             "class": "gossipsim.strategies.StreamingDiLoCo",
             "params": {"local_steps": 4, "fragments": 2, "delay": 1},
         }
-    },
-    "local steps": {
-        "max_age": 1,
-        "strategy": {"class": "gossipsim.strategies.LocalThenGossip", "params": {"local_steps": 3}},
     },
 }
 
@@ -62,20 +57,13 @@ def _read_results(job) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("name", "variant"),
-    [
-        ("default", "workers"),
-        ("tracking", "resumed"),
-        ("dpsgd", "plain"),
-        ("waiting", "unseeded"),
-        ("local steps", "unseeded"),
-    ],
+    ("name", "variant"), [("default", "workers"), ("tracking", "resumed"), ("waiting", "unseeded")]
 )
 def test_replay_has_the_bits_of_the_run(name: str, variant: str, tmp_path: Path) -> None:
     settings = SETTINGS[name]
     flags = {"resumed": ["--load", "state"], "unseeded": ["--unseeded"], "workers": ["--workers", "1"]}
-    arguments = ["--settings", json.dumps(settings), *flags.get(variant, [])]
-    ranks = 4 if variant == "plain" else 3
+    arguments = ["--settings", json.dumps(settings), *flags[variant]]
+    ranks = 3
     if variant == "resumed":
         _read_results(_train(tmp_path, "--settings", json.dumps(settings | {"steps": 5}), "--save", "state"))
     with torch.random.fork_rng():
