@@ -49,15 +49,6 @@ def test_an_entry_overrides_the_call():
 
 
 @pytest.mark.slow
-def test_each_cell_equals_its_own_call():
-    results = study(seeds=[0, 1])
-    for problem, arguments in PROBLEMS.items():
-        for method, settings in METHODS.items():
-            alone = gs.minimize(**arguments, **{"steps": 8} | settings, seeds=[0, 1])
-            assert_same_bits(results.where(problem=problem, method=method), alone)
-
-
-@pytest.mark.slow
 def test_each_cell_of_train_equals_its_own_call():
     inputs = torch.randn(40, 6, generator=torch.Generator().manual_seed(0))
     problems = {

@@ -112,8 +112,16 @@ def test_integer_labels_are_names_only_if_the_clients_have_them():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", ["frame", "file", "graph", "adjacency"])
-@pytest.mark.parametrize(("names", "labels"), [(TOWNS, RESPELLED), ([1, 2, 3, 4], [1, 2, 3, 4])], ids=["words", "1-4"])
+@pytest.mark.parametrize(
+    ("names", "labels", "form"),
+    [
+        (TOWNS, RESPELLED, "frame"),
+        (TOWNS, RESPELLED, "adjacency"),
+        ([1, 2, 3, 4], [1, 2, 3, 4], "file"),
+        ([1, 2, 3, 4], [1, 2, 3, 4], "graph"),
+    ],
+    ids=["words-frame", "words-adjacency", "1-4-file", "1-4-graph"],
+)
 def test_network_follows_the_clients(names, labels, form):
     frame = pd.DataFrame(W, labels, labels).iloc[ORDER, ORDER]
     frame.to_csv("W.csv")

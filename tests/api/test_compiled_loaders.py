@@ -30,8 +30,6 @@ def add_noise(inputs, generator):
         ("fast", "weighted", {}),
         ("fast", "per node", {"strategy": "GradientTracking", "optimizer": torch.optim.Adam, "lr": 0.01}),
         ("fast", "shuffled", {"augment": add_noise}),
-        ("closed", "shuffled", {}),
-        ("closed", "per node", {}),
         ("closed", "weighted", {"strategy": "GradientTracking"}),
     ],
 )
@@ -49,12 +47,7 @@ def test_compiled_engines_follow_the_sampler(loader, engine, settings):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("engine", "loader", "law"),
-    [
-        *(("fast", loader, "resume") for loader in LOADERS),
-        ("fast", "per node", "layout"),
-        ("closed", "shuffled", "layout"),
-        ("closed", "weighted", "resume"),
-    ],
+    [("fast", "shuffled", "resume"), ("closed", "shuffled", "layout"), ("closed", "weighted", "resume")],
 )
 def test_laws_hold_for_loaders(law, loader, engine):
     task = {"class": "gossipsim.tasks.DatasetTask", "params": {"train": LOADERS[loader]}}

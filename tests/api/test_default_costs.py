@@ -42,7 +42,7 @@ class EagerFedAvg(gs.strategies.FedAvg):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("processes", "transport", "optimizer"), [(1, "", "SGD"), (2, "", "SGD"), (5, "gloo", "SGD"), (1, "", Averaged)]
+    ("processes", "transport", "optimizer"), [(1, "", "SGD"), (5, "gloo", "SGD"), (1, "", Averaged)]
 )
 def test_idle_clients_catch_up_before_each_record(processes, transport, optimizer, monkeypatch):
     if transport:

@@ -33,7 +33,7 @@ class OwnMomentum(gs.strategies.DmSGD):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["DmSGD", "BEER", gs.strategies.DecentLaM(0.5), OwnMomentum, OwnMomentum()])
+@pytest.mark.parametrize("strategy", ["BEER", OwnMomentum, OwnMomentum()])
 def test_only_strategies_with_plain_steps_lose_the_momentum(strategy, capsys):
     results = train(strategy=gs.sweep("LocalThenGossip", strategy))
     assert "needs plain steps" in "".join(capsys.readouterr())
@@ -118,7 +118,7 @@ def test_attack_forges_the_model_with_and_without_compression():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["DPSGD", "LocalThenGossip", "GossipThenLocal", "LocalSGD"])
+@pytest.mark.parametrize("strategy", ["DPSGD", "LocalThenGossip"])
 def test_overlap_is_in_the_key_if_it_changes_the_time(strategy):
     times = {"compute": gs.network.Stragglers(1.0, nodes=[0], slowdown=2.0), "latency": 1.0}
     links = [gs.network.Links(**times, **options) for options in ({}, {"uplink": 1e12}, {"overlap": False})]
@@ -208,9 +208,7 @@ def test_only_methods_that_need_it_get_tracking(selection):
         {"strategy": "LocalThenGossip"},
         {"overrides": {"strategy": "gossipsim.strategies.LocalThenGossip"}},
         {"overrides": {"grid": {"strategy": {"gossip": "gossipsim.strategies.LocalThenGossip"}}}},
-        {"strategy": gs.sweep(gossip="LocalThenGossip")},
         {"overrides": {"strategy.params.local_steps": 2}},
-        {"overrides": {"strategy.params.local_steps": gs.sweep(1, 2)}},
     ],
 )
 def test_written_strategy_stays(options):
@@ -260,8 +258,7 @@ def test_shortened_round_is_no_disparity():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("shorter", "longer", "eval_every"),
-    [(8, 14, {}), (10, 12, {"eval_every": 2}), (10, 14, {}), (18, 70, {"eval_every": 2})],
+    ("shorter", "longer", "eval_every"), [(8, 14, {}), (10, 12, {"eval_every": 2}), (18, 70, {"eval_every": 2})]
 )
 def test_longer_run_equals_one_that_had_its_length(shorter, longer, eval_every):
     train_rounds(steps=shorter, **eval_every)

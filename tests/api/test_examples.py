@@ -36,8 +36,8 @@ def test_one_node_equals_the_loop(name):
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param("lstm", marks=pytest.mark.release),
-        *(pytest.param(name, marks=pytest.mark.slow) for name in ("gcn", "backbone")),
+        *(pytest.param(name, marks=pytest.mark.release) for name in ("lstm", "gcn")),
+        pytest.param("backbone", marks=pytest.mark.slow),
     ],
 )
 def test_four_nodes_learn(name):

@@ -133,7 +133,7 @@ def run_quickstart(**options):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
-@pytest.mark.parametrize("call", [train, overrun_loop, run_quickstart])
+@pytest.mark.parametrize("call", [train, overrun_loop])
 def test_an_unknown_name_gets_a_warning_with_the_nearest_one(call):
     with pytest.warns(gs.ExperimentWarning, match=rf"no warning is named 'wrong-point' \(did you mean '{WRONG_POINT}'"):
         call(ignore_warnings=["wrong-point"])

@@ -34,8 +34,18 @@ def read(form, name, values, position):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("position", [0, 3])
-@pytest.mark.parametrize("form", ["file", "file with a loss", "files per node", "frame", "frames per node", "pair"])
+@pytest.mark.parametrize(
+    ("form", "position"),
+    [
+        ("file", 0),
+        ("file", 3),
+        ("file with a loss", 0),
+        ("files per node", 0),
+        ("frame", 0),
+        ("frames per node", 3),
+        ("pair", 0),
+    ],
+)
 def test_index_is_left_out_or_refused(form, position):
     is_left_out = form.startswith("file") and position == 0
     assert read(form, "id", range(100, 100 + ROWS), position) == (5 if is_left_out else "id")

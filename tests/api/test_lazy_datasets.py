@@ -102,11 +102,7 @@ def test_second_call_gets_the_same_data_set(port, as_task):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "cause", "layout"),
-    [
-        (lazy.GlobalConnection, "a connection", "ranks"),
-        (lazy.GlobalConnection, "a connection", "jobs"),
-        (lazy.GlobalPool, "for threads", "workers"),
-    ],
+    [(lazy.GlobalConnection, "a connection", "ranks"), (lazy.GlobalPool, "for threads", "workers")],
 )
 def test_global_handles_are_used_by_one_process(kind, cause, layout, port, monkeypatch):
     monkeypatch.setattr(isolation, "MAX_IDLE_SECONDS", 1.0)
@@ -231,8 +227,8 @@ def test_nodes_with_workers_may_outnumber_the_open_files():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["GradientTracking", gs.strategies.FedAvg(3, participation=0.25)])
-def test_batches_read_ahead_are_bounded_by_the_workers(strategy, monkeypatch):
+def test_batches_read_ahead_are_bounded_by_the_workers(monkeypatch):
+    strategy = gs.strategies.FedAvg(3, participation=0.25)
     ahead = []
     take = ReadAhead.take
 

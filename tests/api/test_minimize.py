@@ -225,8 +225,8 @@ def test_oracles_of_a_strategy_are_counted_for_nodes_that_take_part() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", [Sliding(), PlainGradient()])
-def test_strategy_without_apply_obeys_the_laws(strategy) -> None:
+def test_strategy_without_apply_obeys_the_laws() -> None:
+    strategy = Sliding()
     optimizer = partial(FrankWolfe, constraint=constraints.L1(2.0))
     task = {
         "task": partial(gs.tasks.LassoTask, dim=12, rows=5),

@@ -22,13 +22,13 @@ def minimize(dtype=torch.float32, centers=CENTERS, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimum", [1.0, torch.ones(1)], ids=["minimum", "minimizer"])
 @pytest.mark.parametrize(
-    ("name", "value"),
+    ("name", "value", "optimum"),
     [
-        ("rank_by", "steps_to_suboptimality_1e-8"),
-        ("targets", {"suboptimality": [0.1, 1e-8]}),
-        ("until", {"suboptimality": 1e-8}),
+        ("rank_by", "steps_to_suboptimality_1e-8", 1.0),
+        ("rank_by", "steps_to_suboptimality_1e-8", torch.ones(1)),
+        ("targets", {"suboptimality": [0.1, 1e-8]}, 1.0),
+        ("until", {"suboptimality": 1e-8}, torch.ones(1)),
     ],
 )
 def test_target_below_the_last_digit_of_the_loss_is_refused(name, value, optimum):

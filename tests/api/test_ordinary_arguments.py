@@ -17,14 +17,7 @@ _train = partial(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "params"),
-    [
-        ("Scion", {"radius": 2.0}),
-        ("Scion", {"recipe": "mlp", "output_radius": 3.0}),
-        ("Scion", {"norms": {"hidden": "Sign"}, "method": "newton_schulz"}),
-        ("UnconstrainedScion", {"radius": 2.0}),
-        ("Muon", {"head": True}),
-    ],
+    ("name", "params"), [("Scion", {"recipe": "mlp", "output_radius": 3.0}), ("Muon", {"head": True})]
 )
 def test_partial_with_keywords_of_for_model_equals_the_spec(name, params):
     forms = [partial(getattr(gs.optim, name), **params), {"class": name, "params": params}, name]

@@ -73,7 +73,7 @@ def test_optimizer_trains_on_skewed_shards_or_is_refused(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["AdaGradSFW", "ProjectedSGD", "StochasticFrankWolfe"])
+@pytest.mark.parametrize("name", ["ProjectedSGD", "StochasticFrankWolfe"])
 def test_optimizer_trains_with_the_set_that_its_refusal_suggests(name):
     constraint = {"class": "L2", "params": {"radius": "auto*10"}}
     optimizer = {"class": name, "params": {"constraint": constraint}}

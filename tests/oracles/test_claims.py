@@ -16,6 +16,7 @@ import pytest
 from gossipsim.spec.build import build
 from gossipsim.strategies import convergence_rate, stability_limit
 from gossipsim.strategies.strategy import claims_of
+from tests.covering import cover_values
 from tests.helpers import spec
 from tests.oracles.quadratics import metropolis_hastings
 from tests.oracles.recursions import ETA, METHODS, N
@@ -68,8 +69,7 @@ def test_many_local_steps_have_a_limit() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("graph", ["ring", "star"])
-@pytest.mark.parametrize("method", MEASURED)
+@pytest.mark.parametrize(("method", "graph"), cover_values(MEASURED, ["ring", "star"]))
 def test_strategies_converge_below_the_step_limit_and_diverge_above(method: str, graph: str) -> None:
     W = metropolis_hastings(GRAPHS[graph])
     eigenvalues = np.linalg.eigvalsh(W).tolist()

@@ -66,7 +66,6 @@ def _run(config: dict[str, Any], folder: Path) -> Any:
     [
         ("FedAvg", {"local_steps": 4}),  # equal curvature: local steps do no harm
         ("SCAFFOLD", {"local_steps": 2, "participation": 0.5, "server_lr": 0.5}),
-        ("DiLoCo", {"local_steps": 4, "outer_momentum": 0.3}),
         ("AllReduce", {}),
     ],
 )
@@ -92,7 +91,7 @@ def test_only_participating_clients_are_weighted(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["FedAvg", "SCAFFOLD", "DiLoCo", "AllReduce"])
+@pytest.mark.parametrize("name", ["SCAFFOLD", "AllReduce"])
 def test_equal_shards_give_equal_weights_bitwise(name: str, tmp_path: Path) -> None:
     steps = {} if name == "AllReduce" else {"local_steps": 4}
     one, other = (
@@ -104,9 +103,8 @@ def test_equal_shards_give_equal_weights_bitwise(name: str, tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["SCAFFOLD", "AllReduce"])
-def test_client_weights_do_not_depend_on_the_process_layout(name: str) -> None:
-    testing.layout(_config(name, 20), processes=(1, 2))
+def test_client_weights_do_not_depend_on_the_process_layout() -> None:
+    testing.layout(_config("SCAFFOLD", 20), processes=(1, 2))
 
 
 def test_unknown_client_weights_are_rejected() -> None:

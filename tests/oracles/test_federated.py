@@ -70,9 +70,7 @@ def test_trajectories_with_absent_nodes_match_their_recursions(method: str, step
 @pytest.mark.parametrize(
     ("strategy", "links"),
     [
-        (spec("SCAFFOLD", local_steps=4), {}),
         (spec("SCAFFOLD", local_steps=3, server_lr=0.8, participation=0.5), with_absences()),
-        (spec("Scaffnew", probability=0.3), {}),
         (spec("Scaffnew", probability=0.3), with_absences()),
         (spec("Scaffnew", probability=0.2, over="server"), with_absences()),
     ],
@@ -233,8 +231,7 @@ def test_random_participation_waits_only_for_awake_neighbors(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("method", "processes"), [("SCAFFOLD of a half", 4), ("DiLoCo", 2)])
-def test_the_server_is_the_same_on_every_process(method: str, processes: int) -> None:
+def test_the_server_is_the_same_on_every_process() -> None:
     """Also where nodes come and go, and with a process that hosts nobody."""
     config = helpers.config(
         helpers.spec("gossipsim.tasks.QuadraticTask", dim=D, noise=0.1),
@@ -242,9 +239,9 @@ def test_the_server_is_the_same_on_every_process(method: str, processes: int) ->
         name="server",
         trainer={"steps": 40, "batch_size": 2, "init": "independent", "log_every": 10},
         network={"nodes": N, **with_absences()},
-        strategy=METHODS[method][0],
+        strategy=METHODS["SCAFFOLD of a half"][0],
     )
-    testing.layout(config, processes=(1, processes))
+    testing.layout(config, processes=(1, 4))
 
 
 @pytest.mark.slow

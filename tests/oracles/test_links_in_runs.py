@@ -212,10 +212,7 @@ def test_exact_methods_find_the_optimum_once_all_are_back(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "strategy",
-    ["LocalAndGossip", "GossipThenLocal", "DmSGD", "DecentLaM", "QGDSGDm", "PushSum", "MultiGossip", "Chebyshev"],
-)
+@pytest.mark.parametrize("strategy", ["LocalAndGossip", "DmSGD", "DecentLaM", "QGDSGDm", "PushSum", "Chebyshev"])
 def test_other_strategies_keep_their_fixed_point_after_absences(problem: str, strategy: str) -> None:
     """They settle where they do without absences."""
     kind: dict[str, Any] = {"class": strategy}

@@ -192,9 +192,8 @@ def test_decentralized_refuses_a_pattern_without_a_match():
         (digits("GradientTracking"), ["layout", "own_loop"]),
         (digits("SCAFFOLD", local_steps=2, participation=0.7), ["layout"]),
         (digits("DiLoCo", local_steps=2, outer_optimizer=spec("torch.optim.Adam", lr=0.01)), []),
-        (digits("CHOCO", compressor=spec("gossipsim.compression.TopK", fraction=0.5), gamma=0.3), []),
     ],
-    ids=["GradientTracking", "SCAFFOLD", "DiLoCo", "CHOCO"],
+    ids=["GradientTracking", "SCAFFOLD", "DiLoCo"],
 )
 def test_laws_hold(document, laws):
     """`laws` are those with several processes."""

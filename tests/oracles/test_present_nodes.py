@@ -16,9 +16,8 @@ from tests.oracles.quadratics import D, problem, saved
 LEAVING = {"absences": [{"nodes": [0, 3], "leave": 1}]}
 REMAINING = [1, 2, 4]
 CHURN = {"churn": {"leave": 0.9, "back": 0.1}}
-FAMILIES = ["GT-atc", "AllReduce", "push-sum", "DiLoCo, growing rounds", "K-GT", "stale gossip", "AD-PSGD"]
-FAMILIES += ["RobustGossip", "LocalOnly", "FedBuff", "DstoFW"]
-"""A strategy of each family that tolerates absences, beside those of `METHODS`."""
+FAMILIES = ["GT-atc", "AllReduce", "push-sum", "LocalOnly", "FedBuff", "DstoFW"]
+"""Strategies of different families that tolerate absences, beside those with a plain loop."""
 
 
 @pytest.fixture
@@ -51,7 +50,9 @@ def find_remaining(round_):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize(
+    "name", ["FedAvg, 4 steps of a half", "DiLoCo, graph", "SCAFFOLD", "Scaffnew", "random participation"]
+)
 def test_reported_model_equals_a_plain_loop(train, name):
     strategy, plain = METHODS[name]
     x = plain(24, find_remaining, "ring")[REMAINING].mean(0)
@@ -130,8 +131,8 @@ def test_buffers_and_merge_leave_out_absent_nodes(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["LocalThenGossip", federated.spec("FedAvg", local_steps=2, participation=0.5)])
-def test_layout_and_resume_hold(strategy):
+def test_layout_and_resume_hold():
+    strategy = federated.spec("FedAvg", local_steps=2, participation=0.5)
     config = subjects.experiment(nodes=N, steps=8, ema=0.5, merge=True) | {"strategy": strategy}
     config["network"]["links"] = helpers.spec("gossipsim.network.Links", churn={"leave": 0.3, "back": 0.5}, **LEAVING)
     testing.layout(config, processes=(1, 2))

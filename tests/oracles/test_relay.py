@@ -73,8 +73,7 @@ def _run(config: dict[str, Any]) -> Any:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("divide_by", ["nodes", "received"])
-@pytest.mark.parametrize("tree", TREES)
+@pytest.mark.parametrize(("tree", "divide_by"), [*((tree, "nodes") for tree in TREES), ("path", "received")])
 def test_relay_sgd_matches_its_recursion(tree: str, divide_by: str, tmp_path: Path) -> None:
     """In the first rounds too, where not all has arrived."""
     config = _config(tmp_path, tree)

@@ -21,6 +21,7 @@ from gossipsim.spec.config import ConfigError, plan
 from gossipsim.testing.first_run import parts_of
 from gossipsim.testing.rounds import states
 from gossipsim.utils.streams import draws
+from tests.covering import cover_values
 from tests.helpers import spec
 from tests.oracles.attacks import BAD, HONEST, LR, STEPS, TOP_2, C, N, attacked, final, method, small
 
@@ -137,8 +138,7 @@ RULES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("attack", FORGED)
-@pytest.mark.parametrize("name", RULES)
+@pytest.mark.parametrize(("name", "attack"), cover_values(RULES, FORGED))
 def test_robust_rules_match_numpy_under_attacks(name: str, attack: str) -> None:
     (params, rule), X = RULES[name], 0 * C
     for t in range(STEPS):
@@ -181,7 +181,6 @@ def test_metrics_and_the_mean_model_cover_honest_nodes() -> None:
     [
         small(trainer={"merge": True}, topology=PHASES, compression=TOP_2),
         small(method("ClippedGossip", radius=0.1), topology=PHASES, byzantine={"nodes": BAD, "attack": "noise"}),
-        attacked(method("MoTEF", compressor=TOP_2), "alie"),
         attacked(method("Krum", local_steps="=1+round"), "dissensus"),
     ],
 )

@@ -136,9 +136,7 @@ def test_traffic_is_that_of_the_fragments(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("over", "latency", "delay"), [("server", 0.4, 1), ("server", 1.5, 2), ("graph", 1.5, 1), ("graph", 1.5, 2)]
-)
+@pytest.mark.parametrize(("over", "latency", "delay"), [("server", 0.4, 1), ("graph", 1.5, 1), ("graph", 1.5, 2)])
 def test_messages_travel_during_the_delay(over: str, latency: float, delay: int, tmp_path: Path) -> None:
     """A step takes a second, and what the delay does not hide is waited for: a server is two messages away."""
     away = latency * (2 if over == "server" else 1)

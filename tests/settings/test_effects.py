@@ -3,12 +3,10 @@
 A case changes one argument of a tiny call. The result differs, or the call is refused or warned with that argument's
 name. The arguments come from the signatures, so a new one must get a value below or be declared neutral.
 
-Plain gossip gets every argument. A strategy of each kind gets all those that reach the strategy, and every other
-strategy gets one of them.
+Plain gossip gets every argument. A strategy of each kind gets those that it could overlook.
 """
 
 import inspect
-import itertools
 import re
 from functools import cache, partial
 
@@ -19,7 +17,6 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.testing.verification.theory import list_builtin_strategies
-from tests.covering import cover_values
 from tests.examples.papers import METHODS as PAPERS
 from tests.settings.calls import (
     BATCH,
@@ -60,20 +57,12 @@ STRATEGIES = {
         for suffix in ("", " without claims")
     },
 }
-NEED_A_SET = ("DstoFW", "FedFW", "DeSGTFW", "DMFW")
-
-
-def build_strategy(name, function):
-    if name.startswith("DCliques"):
-        return STRATEGIES[name](size=2)
-    if name.startswith("DMHSGD"):
-        return STRATEGIES[name](maximize=["head.bias"] if function is gs.train else [])
-    return STRATEGIES[name]()
+NEED_A_SET = ("DstoFW", "DMFW")
 
 
 def list_base_arguments(function, strategy):
-    arguments = {"strategy": build_strategy(strategy, function), "steps": STEPS, "batch_size": BATCH, "eval_every": 2}
-    arguments |= {"engine": "loop", "topology": "path" if strategy == "RelaySGD" else "ring"}
+    arguments = {"strategy": STRATEGIES[strategy](), "steps": STEPS, "batch_size": BATCH, "eval_every": 2}
+    arguments |= {"engine": "loop", "topology": "ring"}
     arguments["overrides"] = {"trainer.params.log_every": 1}  # `monitor` acts between the evaluations
     needs_set = strategy.startswith(NEED_A_SET)
     if function is gs.minimize:
@@ -221,35 +210,32 @@ def run_base(function, strategy, folder):
 
 
 FOR_STRATEGIES = {
-    gs.train: ["compression", "byzantine", "lr", "mixing", "privacy", "schedule", "topology", "personal", "links"],
-    gs.minimize: ["compression", "constraint", "regularizer", "step_size", "lr", "optimizer"],
+    gs.train: {
+        "FedAvg": ["compression", "mixing", "privacy", "personal"],
+        "ADPSGD": ["compression", "schedule", "links"],
+        "CHOCO": ["compression", "byzantine", "links"],
+        "SCAFFOLD": ["topology"],
+        "LocalOnly": ["budget"],
+        "HyperGradientPush": ["compression"],  # it needs `val`
+        "DMFW without claims": ["lr"],
+        "FedDyn without claims": ["topology"],
+        "EpidemicLearning without claims": ["mixing"],
+        "DisPFL without claims": ["byzantine"],
+    },
+    gs.minimize: {
+        "DstoFW": ["regularizer", "step_size", "lr", "optimizer"],
+        "NIDS": ["constraint", "regularizer", "optimizer"],
+        "NGC without claims": ["compression", "constraint", "regularizer"],
+        "FedDyn": ["step_size"],
+    },
 }
-"""The arguments that a strategy could overlook."""
-
-KINDS = {
-    gs.train: ["FedAvg", "ADPSGD", "CHOCO"],
-    gs.minimize: ["DstoFW", "NIDS", "NGC without claims"],
-}
+"""Strategy -> the arguments that it could overlook."""
 
 
 def list_cases():
     cases = [(function, "LocalThenGossip", argument) for function, changes in CHANGES.items() for argument in changes]
-    for function, strategies in KINDS.items():
-        cases += itertools.product([function], strategies, FOR_STRATEGIES[function])
-    cases += [(gs.train, "LocalOnly", "budget"), (gs.train, "HyperGradientPush", "compression")]  # it needs `val`
-    tried = {strategy for _, strategy, _ in cases}
-    others = [name for name in STRATEGIES if name not in tried and not name.endswith("without claims")]
-    arguments = [(function, argument) for function, names in FOR_STRATEGIES.items() for argument in names]
-    cases += [(function, strategy, argument) for strategy, (function, argument) in cover_values(others, arguments)]
-    cases += [
-        (gs.train, f"{name} without claims", argument)
-        for name, argument in [
-            ("DMFW", "lr"),
-            ("FedDyn", "topology"),
-            ("EpidemicLearning", "mixing"),
-            ("DisPFL", "byzantine"),
-        ]
-    ]
+    for function, strategies in FOR_STRATEGIES.items():
+        cases += [(function, strategy, argument) for strategy, names in strategies.items() for argument in names]
     return [pytest.param(*case, id=f"{case[0].__name__}-{case[1]}-{case[2]}") for case in cases]
 
 

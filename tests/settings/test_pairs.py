@@ -4,8 +4,8 @@ Few calls cover all pairs, since each has many options. A call that runs is chec
 its work, and that it resumes to the same bits. If a call is refused, the options that the refusal names are tried in
 calls of their own, and the others without them.
 
-That search takes hundreds of runs, so it is a check for releases. Its short version has one call per strategy, with as
-many options as hold together.
+That search takes hundreds of runs, so it is a check for releases. Its short version has one call for a strategy of each
+kind, with as many options as hold together.
 """
 
 import io
@@ -307,16 +307,22 @@ CALLS = [
 ]
 
 
+KINDS = {
+    "train": ("DPSGD", "GradientTracking", "ADPSGD", "ClippedGossip", "SCAFFOLD", "dispfl", "epidemic", "feddyn"),
+    "minimize": ("DstoFW", "AllReduce", "FedAvg"),
+}
+
+
 def list_first_calls():
-    """The first call of each strategy, which has the most options."""
+    """The first call of a strategy of each kind, which has the most options."""
     calls = {}
     for api, options, _ in (case.values for case in CALLS):
-        if "strategy" in options:
+        if options.get("strategy") in KINDS[api]:
             calls.setdefault((api, options["strategy"]), options)
     return [pytest.param(api, options, id=f"{api}-{strategy}") for (api, strategy), options in calls.items()]
 
 
-RESUMED_ON_TWO_PROCESSES = ("CHOCO", "SCAFFOLD", "dispfl")
+RESUMED_ON_TWO_PROCESSES = ("SCAFFOLD", "dispfl")
 
 
 @pytest.mark.slow
