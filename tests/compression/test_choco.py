@@ -122,9 +122,7 @@ def _fixed_point(graph: str, gamma: float) -> Array:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "graph"), [*((name, "ring") for name in COMPRESSORS), ("top 4", "star"), ("QSGD, blocks", "star")]
-)
+@pytest.mark.parametrize(("name", "graph"), [(name, "star" if name == "top 4" else "ring") for name in COMPRESSORS])
 def test_trajectory_and_fixed_point(name: str, graph: str, tmp_path: Path) -> None:
     """Every node in 140 rounds; what is lost on the way dies out, in random compressors too."""
     spec, _, gamma = COMPRESSORS[name]

@@ -190,13 +190,13 @@ def make_config(strategy: str, **params):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("law", [testing.resume, testing.traffic, testing.own_loop])
 @pytest.mark.parametrize(
-    ("strategy", "params"),
+    ("law", "strategy", "params"),
     [
-        ("LocalThenGossip", {}),
-        ("MoTEF", {"compressor": PER_LAYER}),
-        ("FedAvg", {"local_steps": 2, "error_feedback": True}),
+        (testing.own_loop, "LocalThenGossip", {}),
+        (testing.resume, "MoTEF", {"compressor": PER_LAYER}),
+        (testing.traffic, "MoTEF", {"compressor": PER_LAYER}),
+        (testing.resume, "FedAvg", {"local_steps": 2, "error_feedback": True}),
     ],
 )
 def test_runs_satisfy_the_laws(law, strategy, params):

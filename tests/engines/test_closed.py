@@ -221,8 +221,8 @@ def test_closed_run_is_bitwise_identical_on_any_number_of_processes(config: dict
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("hosted", [None, ((2, "closed"), (1, "closed"), (3, "closed"))], ids=["auto", "other layouts"])
-def test_closed_run_resumes_bitwise(hosted: Any) -> None:
+def test_closed_run_resumes_bitwise() -> None:
+    hosted = ((2, "closed"), (1, "closed"), (3, "closed"))
     assert testing.resume(_config(LOGISTIC, optimizer=MOMENTUM), hosted=hosted) > 0
 
 

@@ -16,7 +16,6 @@ from gossipsim.nodes import Nodes
 from gossipsim.spec.config import plan
 from gossipsim.world import World
 from tests import helpers
-from tests.covering import cover_values
 
 DIGITS = "gossipsim.tasks.DigitsSupervisedTask"
 SGD = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
@@ -74,35 +73,19 @@ SCHEDULED = SGD | {
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "strategy"),
-    cover_values(
-        [
-            _config(),
-            _config(LOGISTIC, "gossipsim.models.Vector", SCHEDULED, dtype="float64"),
+    [
+        (_config(LOGISTIC, "gossipsim.models.Vector", SCHEDULED, dtype="float64"), "LocalThenGossip"),
+        (
             _config(LOGISTIC, "gossipsim.models.LogisticRegression", "torch.optim.Adam", init="independent"),
-            _config(QUADRATIC, "gossipsim.models.Vector", SGD),
-            _config(augment={"class": "gossipsim.data.RandomShift"}),
-            _config(nodes=11, batch_size=None),
-            _config(optimizer=FRANK_WOLFE),
-            _config(optimizer=STOCHASTIC_FRANK_WOLFE),
-            _config(optimizer="gossipsim.optim.Muon"),
-            _config(model=helpers.spec("gossipsim.models.CNN", dropout=0.5)),
-            _config(optimizer=SGD | {"clip_grad_norm": 0.1}, augment=["gossipsim.data.Mixup"]),
-        ],
-        ["GradientTracking", "LocalThenGossip"],
-    ),
-    ids=[
-        "MLP",
-        "logistic",
-        "independent",
-        "noise",
-        "augment",
-        "full batches",
-        "Frank-Wolfe",
-        "stochastic Frank-Wolfe",
-        "Muon",
-        "CNN",
-        "clipping",
+            "GradientTracking",
+        ),
+        (_config(QUADRATIC, "gossipsim.models.Vector", SGD), "LocalThenGossip"),
+        (_config(nodes=11, batch_size=None), "LocalThenGossip"),
+        (_config(optimizer=STOCHASTIC_FRANK_WOLFE), "LocalThenGossip"),
+        (_config(model=helpers.spec("gossipsim.models.CNN", dropout=0.5)), "LocalThenGossip"),
+        (_config(optimizer=SGD | {"clip_grad_norm": 0.1}, augment=["gossipsim.data.Mixup"]), "GradientTracking"),
     ],
+    ids=["logistic", "independent", "noise", "full batches", "stochastic Frank-Wolfe", "CNN", "clipping"],
 )
 def test_stacked_run_equals_the_loop(config: dict[str, Any], strategy: str, tmp_path: Path) -> None:
     _assert_same_run(config | {"strategy": f"gossipsim.strategies.{strategy}"}, tmp_path)

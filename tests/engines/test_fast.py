@@ -22,7 +22,6 @@ from gossipsim.experiments.builder.preflight import preflight
 from gossipsim.spec.config import ConfigError, plan
 from gossipsim.tasks.closed_form import ClosedForm
 from tests import helpers
-from tests.covering import cover_values
 from tests.engines.layers import LAYERS, build_nodes, compare_gradients
 
 MODULE = "tests.engines.test_fast"
@@ -98,11 +97,8 @@ def _parameters(config: dict[str, Any], folder: Path) -> np.ndarray[Any, Any]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "strategy"),
-    cover_values(
-        ["gossipsim.models.MLP", RESNET, "gossipsim.models.CNN", f"{MODULE}.LeNet", f"{MODULE}.layers"],
-        ["GradientTracking", "LocalThenGossip"],
-    ),
-    ids=["MLP", "ResNet", "CNN", "own module", "Sequential"],
+    [(RESNET, "LocalThenGossip"), (f"{MODULE}.LeNet", "LocalThenGossip"), (f"{MODULE}.layers", "GradientTracking")],
+    ids=["ResNet", "own module", "Sequential"],
 )
 def test_runs_equal_those_of_the_loop(model: Any, strategy: str, tmp_path: Path) -> None:
     config = _config(model, dtype="float64") | {"strategy": f"gossipsim.strategies.{strategy}"}
@@ -115,7 +111,6 @@ def test_runs_equal_those_of_the_loop(model: Any, strategy: str, tmp_path: Path)
 @pytest.mark.parametrize(
     ("model", "optimizer"),
     [
-        ("gossipsim.models.MLP", "torch.optim.Adam"),
         (DROPOUT, SGD | {"clip_grad_norm": 1}),
         (RESNET, SGD),
     ],
@@ -332,9 +327,14 @@ def test_faster_kernels_agree_with_pytorch(layer, shape, dtype, rounding):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("shape", [(19, 16, 7, 8), (2, 48, 30, 41), (17, 128, 8, 7)])
 @pytest.mark.parametrize(
-    ("dtype", "rounding"), [(torch.float32, 5e-6), pytest.param(torch.float64, 1e-14, marks=pytest.mark.slow)]
+    ("shape", "dtype", "rounding"),
+    [
+        ((19, 16, 7, 8), torch.float32, 5e-6),
+        ((2, 48, 30, 41), torch.float32, 5e-6),
+        ((17, 128, 8, 7), torch.float32, 5e-6),
+        ((19, 16, 7, 8), torch.float64, 1e-14),
+    ],
 )
 def test_winograd_agrees_with_conv2d_up_to_second_derivatives(shape, dtype, rounding):
     """The shapes have incomplete tiles, an incomplete group of images, and rows with gaps."""

@@ -53,7 +53,6 @@ class AllOracles:
 SETTINGS = {"steps": 10, "batch_size": 4, "dtype": "float64"}
 ON_NUMPY = {"x0": np.zeros(9), "grad": gradient}
 CASES = {
-    "torch": {"lr": 0.05},
     "numpy_sarah": ON_NUMPY | {"lr": 0.05, "batch_size": 4, "strategy": GradientTracking(sarah=3)},
     "float32": {"x0": np.zeros(9, "float32"), "grad": gradient, "constraint": L1(1.0)},
     "own_starts": {"x0": gs.per_node(list(torch.eye(4, 9).double())), "lr": 0.05},

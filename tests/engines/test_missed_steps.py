@@ -84,9 +84,8 @@ def make_config(name, **strategy):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", STORED_OPTIMIZERS)
-def test_local_epochs_do_not_depend_on_the_number_of_processes_or_on_interruptions(name):
-    assert testing.resume(make_config(name, local_epochs=1), hosted=((2, "auto"), (1, "auto"), (3, "auto")))
+def test_local_epochs_do_not_depend_on_the_number_of_processes_or_on_interruptions():
+    assert testing.resume(make_config("Adam", local_epochs=1), hosted=((2, "auto"), (1, "auto"), (3, "auto")))
 
 
 def test_clients_are_evaluated_together_with_the_loss_of_plain_pytorch(in_tmp_path, monkeypatch):

@@ -54,8 +54,9 @@ def compare_with_loop(engine="auto", spread=0.3, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize("name", SPELLINGS)
+@pytest.mark.parametrize(
+    ("name", "dtype"), [*((name, torch.float32) for name in SPELLINGS), ("gate", torch.float64), ("elu", torch.float64)]
+)
 def test_spellings_are_compiled_or_name_their_obstacle(name, dtype):
     nodes = compare_with_loop(model=partial(spelled, SPELLINGS[name]), dtype=dtype)
     assert UNCOMPILED.get(name, "fast: compiled layers") in nodes.engine_choice
@@ -244,19 +245,7 @@ def train_one_step(tutorial, engine):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Using a target size", "ignore:Implicit dimension choice")
-@pytest.mark.parametrize(
-    "name",
-    [
-        "MNIST example",
-        "pixels",
-        "BatchNorm1d",
-        "diabetes",
-        "logits",
-        "summed squares",
-        "class weights",
-        "linear regression",
-    ],
-)
+@pytest.mark.parametrize("name", ["MNIST example", "summed squares", "class weights"])
 def test_a_run_of_a_tutorial_has_the_step_and_the_losses_of_the_loop(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (run, gradient), (loop, expected) = (train_one_step(TUTORIALS[name], engine) for engine in ("auto", "loop"))

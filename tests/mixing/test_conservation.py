@@ -27,11 +27,7 @@ def _network(name: str, nodes: int) -> Network:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "nodes"),
-    [
-        pytest.param(name, nodes, marks=[pytest.mark.slow] * (nodes == 1000))
-        for name in SIZED
-        for nodes in ((10,) if name == "matcha" else (10, 300, 1000))
-    ],
+    [*((name, 10 if name == "matcha" else 300) for name in SIZED), ("ring", 10), ("star", 1000), ("complete", 1000)],
 )
 def test_exchange_preserves_the_mean_up_to_rounding(name: str, nodes: int) -> None:
     network = _network(name, nodes)

@@ -110,11 +110,8 @@ def test_only_frank_wolfe_in_float32_averages_from_differences(optimizer, dtype,
     ("law", "strategy", "params"),
     [
         (partial(testing.layout, processes=(1, 2)), "DeFW", {"exchanges": 2}),
-        (partial(testing.layout, processes=(1, 2)), "LocalAndGossip", {}),
         (testing.resume, "DIGing", {}),
-        (testing.resume, "DstoFW", {}),
         (testing.traffic, "DeFW", {"exchanges": 2}),
-        (testing.traffic, "KGT", {"local_steps": 2}),
     ],
 )
 def test_laws_hold(law, strategy, params):

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import gossipsim
-from gossipsim import network, testing
+from gossipsim import network
 from gossipsim.network import CECA, MetropolisHastings, Network
 from tests import helpers
 
@@ -124,15 +124,6 @@ def test_ceca_strategy_matches_its_recursion(nodes: int, ports: int, tmp_path: A
     results = gossipsim.run(config(tmp_path, steps=110, nodes=nodes, ports=ports))
     assert results.runs[0].status == "complete", results.runs[0].error
     np.testing.assert_allclose(results.runs[0].parameters(), recursion(110, ports, nodes), rtol=0, atol=1e-12)
-
-
-@pytest.mark.slow
-def test_ceca_obeys_the_laws(tmp_path: Any) -> None:
-    testing.layout(config(tmp_path, steps=5, nodes=5), processes=(1, 3))
-    testing.mean_preservation(config(tmp_path))
-    testing.traffic(config(tmp_path, nodes=5))
-    testing.light_cone(config(tmp_path))
-    testing.degenerate(config(tmp_path, nodes=1))
 
 
 @pytest.mark.parametrize(

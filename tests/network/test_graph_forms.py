@@ -110,8 +110,10 @@ def test_every_form_gives_the_same_matrix(form, directed, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("form", "directed"), CASES)
-def test_every_form_gives_the_same_rows(form, directed, tmp_path):
+@pytest.mark.parametrize(
+    ("form", "directed"), [("mixing", False), ("edges.csv", True), ("json", False), ("mtx", True), ("neighbors", False)]
+)
+def test_objects_and_files_give_the_same_rows(form, directed, tmp_path):
     settings, W = draw_network(CASES.index((form, directed)), form, directed, tmp_path)
     centers = make_centers(len(W))
     experiment = config(

@@ -13,6 +13,7 @@ from gossipsim import network
 from gossipsim.network import BestConstant, Matcha, MetropolisHastings, Network, Own
 from gossipsim.network.matcha import color_edges
 from gossipsim.network.spectrum import spectrum
+from tests.covering import cover_values
 
 GRAPHS = {
     "path": (network.path(7), 2),
@@ -83,8 +84,7 @@ def cutting_planes(parts, budget):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("budget", BUDGETS)
-@pytest.mark.parametrize("name", GRAPHS)
+@pytest.mark.parametrize(("name", "budget"), cover_values(GRAPHS, BUDGETS))
 def test_probabilities_maximize_lambda_2(name, budget):
     """Optimal up to 2e-4, the effect of smoothing lambda_2, by the upper bound of cutting planes."""
     graph, _ = GRAPHS[name]

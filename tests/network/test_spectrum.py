@@ -165,7 +165,7 @@ def test_spectrum_of_hundred_thousand_nodes():
     assert net.certificate()["spectral_gap"] == pytest.approx(gap, rel=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_spectrum_of_large_directed_graphs():
     """Eigenvalues of circulant matrices are sums of roots of unity; those of the exponential graph cluster."""
     for graph, hops in (

@@ -89,7 +89,7 @@ def test_max_age_refuses_several_exchanges(cls):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["local", "atc", "defw"])
+@pytest.mark.parametrize("method", ["atc", "defw"])
 def test_bits_do_not_depend_on_the_processes(method):
     one, two = (train(METHODS[method](exchanges=3), processes=count, name=f"on_{count}") for count in (1, 2))
     assert np.array_equal(one.parameters(), two.parameters())

@@ -56,7 +56,7 @@ def test_rounding_errors_do_not_add_up(name):
     [
         pytest.param(
             name,
-            marks=pytest.mark.slow if name in ("GradientTracking", "ExactDiffusion", "MoTEF") else pytest.mark.release,
+            marks=pytest.mark.slow if name in ("GradientTracking", "MoTEF") else pytest.mark.release,
         )
         for name in EXACT
     ],

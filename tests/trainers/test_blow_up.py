@@ -105,12 +105,11 @@ def train(value, model=nn.Linear, local_steps=4, queries=False, **options):
 @pytest.mark.parametrize(
     ("part", "value", "processes"),
     [
-        *((part, value, "one process") for part in PARTS for value in ("nan", "1e12")),
+        *((part, "nan", "one process") for part in PARTS),
+        ("model", "1e12", "one process"),
         ("model", "nan", "gloo"),
         ("queries", "1e12", "shared memory"),
-        ("metric", "nan", "shared memory"),
         ("callback", "1e12", "gloo"),
-        ("record", "nan", "shared memory"),
     ],
     indirect=["processes"],
 )

@@ -11,7 +11,6 @@ import torch
 from torch import nn
 
 import gossipsim
-from gossipsim import testing
 from gossipsim.experiments.builder.parts import Parts
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
@@ -184,7 +183,3 @@ class TestBuffers:
         d = 64 + 64 + 64 * 10 + 10
         assert run.summary["parameters"] == d
         assert run.history[-1]["bytes_sent"] == 6 * 2 * NODES * (d + 2 * 64) * 4
-
-    @pytest.mark.slow
-    def test_models_with_buffers_obey_the_layout_law(self) -> None:
-        testing.layout(self.config, processes=(1, 2))

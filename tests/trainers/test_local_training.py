@@ -214,12 +214,11 @@ def test_gradients_in_bf16(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking"])
-def test_accumulated_gradient_equals_that_of_the_batch(strategy: str, tmp_path: Path) -> None:
+def test_accumulated_gradient_equals_that_of_the_batch(tmp_path: Path) -> None:
     """One node is the loop that people write; more are the same as without, but for rounding."""
     trainer = {"steps": 6, "batch_size": 9, "accumulate": 4, "dtype": "float64"}  # parts of 3 samples
     config = helpers.config(helpers.DIGITS, "gossipsim.models.MLP", "torch.optim.AdamW", trainer=trainer)
-    config["strategy"] = f"gossipsim.strategies.{strategy}"
+    config["strategy"] = "gossipsim.strategies.LocalThenGossip"
     testing.degenerate(config)
     testing.layout(config, processes=(1, 2))
     run = _only(config, tmp_path / "parts")
@@ -320,9 +319,8 @@ def test_corrected_direction_excludes_a_closure() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
-def test_an_optimizer_that_rebinds_its_parameters_equals_sgd(processes: int, tmp_path: Path) -> None:
-    run = _only(_quadratic({"class": f"{__name__}.Rebinding"}), tmp_path, processes)
+def test_an_optimizer_that_rebinds_its_parameters_equals_sgd(tmp_path: Path) -> None:
+    run = _only(_quadratic({"class": f"{__name__}.Rebinding"}), tmp_path, 1)
     plain = _only(_quadratic({"class": "torch.optim.SGD", "params": {"lr": 0.1}}), tmp_path, 1)
     torch.testing.assert_close(run.parameters(), plain.parameters())
 

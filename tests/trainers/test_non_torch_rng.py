@@ -55,13 +55,12 @@ def drawing(**trainer: Any) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("trainer", [{}, {"accumulate": 2}])
-def test_non_torch_random_numbers_do_not_depend_on_the_processes(trainer: dict[str, Any], tmp_path: Path) -> None:
+def test_non_torch_random_numbers_do_not_depend_on_the_processes(tmp_path: Path) -> None:
     found = []
     for processes in (1, 2):
         np.random.seed(processes)
         random.seed(processes)
-        (run,) = gossipsim.run(drawing(**trainer), processes=processes, workflow=tmp_path / str(processes)).runs
+        (run,) = gossipsim.run(drawing(accumulate=2), processes=processes, workflow=tmp_path / str(processes)).runs
         found.append((run.history, run.steps, run.parameters().tobytes()))
         assert run.history[0]["consensus"] == 0
     assert found[0] == found[1]

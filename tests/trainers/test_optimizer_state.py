@@ -57,9 +57,8 @@ ADAM = {"class": "torch.optim.Adam", "params": {"lr": 0.05}}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("optimizer", "processes"), [(None, 2), (ADAM, 3)], ids=["SGD", "Adam"])
-def test_mixed_state_obeys_the_layout_law(optimizer: Any, processes: int) -> None:
-    testing.layout(_config("mixed", optimizer), processes=(1, processes))
+def test_mixed_state_obeys_the_layout_law() -> None:
+    testing.layout(_config("mixed", ADAM), processes=(1, 3))
 
 
 @pytest.mark.slow

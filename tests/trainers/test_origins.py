@@ -11,7 +11,6 @@ import gossipsim as gs
 from gossipsim.strategies import LocalThenGossip
 from gossipsim.trainers.divergence import ORIGIN_DEBUGGER
 from tests import helpers
-from tests.covering import cover_pairs
 
 BAD, SAMPLE = 2, 3
 
@@ -63,11 +62,12 @@ def scenes():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "engine", "strategy"),
-    cover_pairs(
-        [(0.0, "gradient"), (-1000.0, "loss")],
-        ["loop", "stacked"],
-        ["LocalThenGossip", "GradientTracking", "AllReduce"],
-    ),
+    [
+        ((0.0, "gradient"), "loop", "GradientTracking"),
+        ((0.0, "gradient"), "stacked", "AllReduce"),
+        ((-1000.0, "loss"), "loop", "LocalThenGossip"),
+        ((-1000.0, "loss"), "stacked", "GradientTracking"),
+    ],
 )
 def test_origin_is_named_instead_of_a_neighbor(fault, engine, strategy, capsys):
     value, kind = fault

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import random
 from functools import partial
 from pathlib import Path
@@ -30,7 +29,6 @@ LOSSES: dict[str, tuple[Any, int | None]] = {
     "sum": (partial(functional.cross_entropy, reduction="sum"), -100),
     "squares": (None, None),
 }
-CASES = list(itertools.product(LOSSES, [False, True]))
 
 
 @pytest.fixture(autouse=True)
@@ -67,7 +65,10 @@ def measure_whole_set(model: nn.Module, inputs: Tensor, targets: Tensor, name: s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "name", "is_loaded"), [(seed, *case) for seed, case in enumerate(CASES)])
+@pytest.mark.parametrize(
+    ("seed", "name", "is_loaded"),
+    [(1, "default", True), (2, "module", False), (5, "function", True), (6, "sum", False), (9, "squares", True)],
+)
 def test_records_equal_one_call_on_the_whole_set(
     seed: int, name: str, is_loaded: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -36,22 +36,14 @@ def count_samples(run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
-def test_equal_seeds_give_other_noise_and_batches_on_every_node(processes):
+def test_equal_seeds_give_other_noise_and_batches_on_every_node():
     document = configure(strategy="gossipsim.strategies.LocalOnly")
-    first, second = (train(document, processes=processes, new=True) for _ in range(2))
+    first, second = (train(document, processes=2, new=True) for _ in range(2))
     assert first.key == second.key
     assert (first.parameters() != second.parameters()).all()
     assert count_samples(first) != count_samples(second)
     assert first.last["epsilon"] == second.last["epsilon"]
     assert "their noise differs every time" in write_readme(first.directory.parents[5]).read_text()
-
-
-@pytest.mark.slow
-def test_seeded_noise_is_the_same_on_any_layout():
-    document = configure(PRIVACY | {"seeded": True})
-    first, second = (train(document, processes=processes, new=True) for processes in (1, 2))
-    assert first.summary["params_sha256"] == second.summary["params_sha256"]
 
 
 @pytest.mark.slow

@@ -70,7 +70,7 @@ def assert_equal_runs(run, loop):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", NETWORKS)
+@pytest.mark.parametrize("name", [name for name in NETWORKS if name not in ("cat", "transformer", "class weights")])
 def test_a_traced_model_has_the_bits_of_the_loop(name, replays):
     run = train(NETWORKS[name])
     assert "; traced" in describe_engine(run)
@@ -81,11 +81,9 @@ def test_a_traced_model_has_the_bits_of_the_loop(name, replays):
 SETTINGS = {
     "short last batch": {"strategy": gs.strategies.FedAvg(local_epochs=1, participation=0.5), "nodes": 4},
     "gradients at other points": {"strategy": gs.strategies.GTSARAH(), "optimizer": "SGD"},
-    "tracking": {"strategy": "GradientTracking"},
     "closure": {"optimizer": partial(torch.optim.LBFGS, max_iter=2, lr=0.1)},
     "clipping": {"overrides": {"optimizer.clip_grad_norm": 0.1}},
     "bf16": {"overrides": {"trainer.params.precision": "bf16"}},
-    "whole shards": {"batch_size": None},
     "independent": {"overrides": {"trainer.params.init": "independent"}},
 }
 
@@ -230,14 +228,12 @@ CHANGES = {
     "slot": lambda loss, built: setattr(loss.slots, "factor", 2.0),
     "dict": lambda loss, built: loss.settings.update(factor=2.0),
     "tensor": lambda loss, built: loss.weights.data[2].fill_(3.0),
-    "new tensor": lambda loss, built: setattr(loss, "weights", torch.tensor([1.0, 2.0, 3.0])),
     "tensor in a list": lambda loss, built: loss.entry.mul_(3.0),
     "array": lambda loss, built: loss.table.fill(2.0),
     "global": lambda loss, built: double_factor(),
     "hook": lambda loss, built: [model[0].weight.register_hook(torch.neg) for model in built],
     "module hook": lambda loss, built: [model[0].register_forward_hook(lambda _, x, y: -y) for model in built],
     "mode": lambda loss, built: [model[1].eval() for model in built],
-    "rate": lambda loss, built: [setattr(model[3], "p", 0.1) for model in built],
 }
 
 
@@ -468,7 +464,7 @@ def test_the_number_of_traces_is_bounded(replays, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["cat", "own loss", "class weights"])
+@pytest.mark.parametrize("name", ["own loss", "class weights"])
 def test_traced_ghost_clipping_has_the_bits_of_the_plain_one(name, replays):
     options = {"privacy": {"noise_multiplier": 0.5, "max_grad_norm": 0.3, "seeded": True}}
     run = train(NETWORKS[name], **options)

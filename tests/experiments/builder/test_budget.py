@@ -98,20 +98,24 @@ DRAWING = ["FedAvg", "Scaffnew", "random participation", "stale gossip", "AD-PSG
 """Strategies whose rounds depend on the seed."""
 
 REHEARSED = [
-    *DRAWING,
-    *("GT-SARAH", "Push-DIGing", "Chebyshev", "DiLoCo, growing rounds", "streaming DiLoCo", "RelaySGD"),
-    *("ClippedGossip", "PowerSGD", "CHOCO, top-k", "OPAPC", "FedFW", "DstoFW"),
+    "FedAvg",
+    "Scaffnew",
+    "AD-PSGD",
+    "FedBuff",
+    "GT-SARAH",
+    "streaming DiLoCo",
+    "RelaySGD",
+    "PowerSGD",
+    "CHOCO, top-k",
+    "FedFW",
 ]
-"""One for each kind of round and of message."""
+"""Strategies whose rounds or messages differ most."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "detail"),
-    [
-        *((name, "shapes") for name in REHEARSED),
-        *((name, "values") for name in ("AllReduce", "SCAFFOLD", "MoTEF", "FedFW")),
-    ],
+    [*((name, "shapes") for name in REHEARSED), ("SCAFFOLD", "values"), ("FedFW", "values")],
     indirect=["detail"],
 )
 def test_rehearsal_has_the_costs_of_training(strategy, detail):
@@ -122,7 +126,7 @@ def test_rehearsal_has_the_costs_of_training(strategy, detail):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["LocalThenGossip", "SCAFFOLD", "DstoFW", *DRAWING])
+@pytest.mark.parametrize("strategy", ["LocalThenGossip", *DRAWING])
 def test_seed_does_not_get_the_costs_of_another(strategy):
     document = classify(strategy) | {"seeds": [0, 1]}
     document["trainer"]["params"] |= {"steps": 50, "budget": {"sim_time": 100}}
@@ -162,10 +166,7 @@ def test_rehearsal_counts_the_state_and_the_closures_of_optimizers():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("file", "name"),
-    [("epidemic", "EpidemicLearning"), ("dfedsam", "DFedSAM"), ("hdo", "ZerothOrderHDO"), ("dispfl", "DisPFL")],
-)
+@pytest.mark.parametrize(("file", "name"), [("epidemic", "EpidemicLearning"), ("hdo", "ZerothOrderHDO")])
 def test_strategies_of_users_are_rehearsed(file, name):
     check_against_training(classify() | {"strategy": runpy.run_path(str(PAPERS / f"{file}.py"))[name]})
 

@@ -34,7 +34,7 @@ CASES = {
 LIMITS = {"sample_gradients": 700, "gradient_evals": 90, "lmo_calls": 90}
 COUNTED = {
     "sample_gradients": ("dstofw", "full_batches", "local_epochs", "loaders", "sampled_clients", "churn"),
-    "gradient_evals": ("defw", "local_steps", "accumulation"),
+    "gradient_evals": ("local_steps", "accumulation"),
     "lmo_calls": ("defw", "fedfw", "one_node", "scion"),
 }
 

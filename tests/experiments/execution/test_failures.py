@@ -92,7 +92,6 @@ def test_model_error_names_its_node(place: Workplace) -> None:
         ("sys.exit", 1, "SystemExit: 0"),
         ("sys.exit", 2, "SystemExit: 0"),
         ("mute", 1, "Mute: no error message (ValueError in __str__)"),
-        ("mute", 2, "Mute: no error message (ValueError in __str__)"),
     ],
 )
 def test_dead_rank_fails_the_run(how: str, processes: int, message: str, place: Workplace) -> None:

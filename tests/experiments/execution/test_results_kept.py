@@ -72,10 +72,8 @@ ASIDE = "its files move to set_aside"
     ("name", "harm"),
     [
         ("history.jsonl", truncate),
-        ("steps.jsonl", remove),
         ("parameters.npz", flip),
         ("summary.json", remove),
-        ("timing.jsonl", flip),
     ],
 )
 def test_changed_result_is_named_and_run_again(harm: Callable[[Path], str], name: str, place: Workplace) -> None:

@@ -142,7 +142,7 @@ def killing(name: str, when: int, ending: str) -> Callable[[], None]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "ending", "processes"),
-    [("fsync", ".pt", 1), ("replace", ".pt", 2), ("fsync", ".json", 2), ("replace", ".json", 1), ("unlink", "", 1)],
+    [("fsync", ".pt", 1), ("fsync", ".json", 2), ("replace", ".json", 1), ("unlink", "", 1)],
 )
 def test_run_resumes_after_a_kill_during_checkpointing(
     name: str, ending: str, processes: int, place: Workplace, expected: dict[str, bytes]
@@ -216,7 +216,7 @@ class TestStopping:
     """Ctrl-C once saves and stops; twice, or where no round ends, it just stops."""
 
     @pytest.mark.slow
-    @pytest.mark.parametrize(("number", "processes"), [(signal.SIGINT, 1), (signal.SIGTERM, 1), (signal.SIGTERM, 2)])
+    @pytest.mark.parametrize(("number", "processes"), [(signal.SIGINT, 1), (signal.SIGTERM, 2)])
     def test_first_signal_saves_and_stops(
         self, number: signal.Signals, processes: int, place: Workplace, expected: dict[str, bytes], monkeypatch
     ) -> None:

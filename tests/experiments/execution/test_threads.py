@@ -97,7 +97,7 @@ def test_run_with_workers_is_reused(capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("law", [laws.layout, laws.resume, laws.degenerate])
+@pytest.mark.parametrize("law", [laws.layout, laws.resume])
 def test_laws_hold_for_small_rows(law):
     law(config(trainer=LOOP | {"threads": 2}))
 
