@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from threadpoolctl import ThreadpoolController
 
 from gossipsim.experiments.builder.parts import Parts
 from gossipsim.experiments.builder.trial_rounds import build_nodes, start_trial_rounds
@@ -56,14 +55,13 @@ def states(
     if permutation is not None:
         order = [int(i) for i in permutation]
         algorithm = _permute_nodes(algorithm, order)
-    pools = ThreadpoolController()
-    with limit_threads(pools):
+    with limit_threads():
         nodes, _ = build_nodes(objects, parts.recipe(), order, "cpu")
         if change is not None:
             nodes.X[change] += 1.0
         runner = start_trial_rounds(replace(objects, algorithm=algorithm), parts.facts, nodes)
     for _ in range(rounds):
-        with limit_threads(pools):  # not across the yield: the caller may never resume the generator
+        with limit_threads():  # not across the yield: the caller may never resume the generator
             runner.run_round()
         yield nodes, runner.mix
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
+from functools import lru_cache
 from pathlib import Path
 from typing import NoReturn
 from unittest import mock
@@ -156,17 +157,23 @@ def single_thread_mode() -> Iterator[None]:
     """
     warm_up_allocator()
     try:
-        with limit_threads(ThreadpoolController()):
+        with limit_threads():
             yield
     finally:
         release_freed_memory()
 
 
 @contextmanager
-def limit_threads(pools: ThreadpoolController) -> Iterator[None]:
-    """The thread limit of :func:`single_thread_mode` for frequent use. Finding the `pools` takes milliseconds."""
-    with use_threads(1), pools.limit(limits=1, user_api="blas"):
+def limit_threads() -> Iterator[None]:
+    """The thread limit of :func:`single_thread_mode`, for frequent use."""
+    with use_threads(1), _find_thread_pools(len(sys.modules)).limit(limits=1, user_api="blas"):
         yield
+
+
+@lru_cache(maxsize=1)
+def _find_thread_pools(module_count: int) -> ThreadpoolController:
+    """The search reads the memory map of the process, so it is repeated only after imports, which load libraries."""
+    return ThreadpoolController()
 
 
 @contextmanager

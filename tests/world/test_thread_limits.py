@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from typing import ClassVar
 
+import pytest
 import torch
 from threadpoolctl import threadpool_info, threadpool_limits
 
@@ -41,3 +44,21 @@ def test_parts_are_built_with_one_thread_and_limits_are_restored() -> None:
             assert {name: after[name] for name in before} == before
         finally:
             torch.set_num_threads(1)
+
+
+LATE_IMPORT = """
+from threadpoolctl import threadpool_info, threadpool_limits
+from gossipsim.world.processes import limit_threads
+
+with limit_threads():
+    known = len(threadpool_info())
+import scipy.linalg
+with threadpool_limits(2, user_api="blas"), limit_threads():
+    assert len(threadpool_info()) > known
+    assert {pool["num_threads"] for pool in threadpool_info() if pool["user_api"] == "blas"} == {1}
+"""
+
+
+@pytest.mark.slow
+def test_library_that_is_imported_later_is_limited_too() -> None:
+    subprocess.run([sys.executable, "-c", LATE_IMPORT], check=True)
