@@ -302,11 +302,10 @@ def test_privacy_is_refused():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("transport", ["shm", "gloo"])
-def test_layout(transport, tmp_path, monkeypatch):
-    if transport == "gloo":
-        monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
-        monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+def test_layout_over_gloo(tmp_path, monkeypatch):
+    """The test under torchrun uses shared memory."""
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     grid = {"strategy": ["LocalThenGossip", "GradientTracking", "AllReduce", "PushSum", "ADPSGD"]}
     assert len(check_layout(configure(links=LOSSY) | {"grid": grid}, 2, tmp_path)) == 5
 

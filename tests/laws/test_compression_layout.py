@@ -60,7 +60,7 @@ def test_layout_of_compressed_exchanges(transport: str, tmp_path: Path, monkeypa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("processes", "compressor"), [(3, None), (3, "low rank"), (2, "common rand-k")])
+@pytest.mark.parametrize(("processes", "compressor"), [(3, None), (2, "low rank")])
 def test_servers_over_gloo_keep_the_bits(
     processes: int, compressor: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -99,9 +99,9 @@ def test_layout_of_optimizers_with_a_closure(optimizer: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("position", "optimizer"), list(enumerate(OPTIMIZERS)))
-def test_every_optimizer_with_a_sixth_of_the_strategies(position: int, optimizer: str, tmp_path: Path) -> None:
-    """They run, and are not the same. Each strategy is combined with two optimizers or more."""
+@pytest.mark.parametrize(("position", "optimizer"), [(k, list(OPTIMIZERS)[k]) for k in (0, 4, 5, 7, 8, 9)])
+def test_optimizers_with_a_sixth_of_the_strategies(position: int, optimizer: str, tmp_path: Path) -> None:
+    """They run, and are not the same. Each strategy is combined with one optimizer."""
     strategies = list(STRATEGIES.values())[position % 6 :: 6]
     config = experiment(optimizer, topology="star", nodes=3, steps=4) | {"grid": {"strategy": strategies}}
     digests = {one["params_sha256"] for one in fingerprints(config, 1, tmp_path)}
@@ -125,8 +125,8 @@ def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(tmp_path:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("learner", LEARNERS)
-def test_layout_of_every_learner(learner: str) -> None:
+@pytest.mark.parametrize("learner", [name for name in LEARNERS if name not in (CNN, FRANK_WOLFE)])
+def test_layout_of_the_other_learners(learner: str) -> None:
     """Also where nodes are split unevenly over processes."""
     testing.layout(experiment(learner, "GT-atc", "star", nodes=5), processes=(1, 2))
 

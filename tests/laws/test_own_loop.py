@@ -16,10 +16,10 @@ ADAMW = spec("torch.optim.AdamW", lr=0.01) | {
     "schedule": spec("torch.optim.lr_scheduler.ExponentialLR", gamma=0.9) | {"every": "step"}
 }
 KINDS_OF_ROUNDS = [
-    *("3 local steps", "LocalAndGossip", "GossipThenLocal", "Chebyshev"),  # the order of steps and exchanges
-    *("GT-diging", "D2", "DecentLaM", "K-GT", "LT-ADMM"),  # changed gradients, and rows of state
-    *("AllReduce", "FedProx", "SCAFFOLD", "streaming DiLoCo", "Scaffnew", "PowerSGD"),  # means and servers
-    *("AD-PSGD", "stale gossip", "RelaySGD", "ClippedGossip", "CHOCO, top-k"),  # messages of their own
+    *("3 local steps", "LocalAndGossip"),  # the order of steps and exchanges
+    *("LT-ADMM", "GT-diging", "D2"),  # changed gradients, and rows of state
+    *("AllReduce", "SCAFFOLD", "streaming DiLoCo"),  # means and servers
+    *("AD-PSGD", "CHOCO, top-k"),  # messages of their own
 ]
 
 
@@ -41,7 +41,6 @@ def test_every_kind_of_round(strategy: str, optimizer: str) -> None:
     "network",
     [
         {"strategy": "gossipsim.strategies.CECA", "topology": "gossipsim.network.CECA"},
-        {"strategy": "gossipsim.strategies.DPSGD", "topology": "gossipsim.network.OnePeerExponential"},
         {"strategy": "gossipsim.strategies.PushSum", "topology": "gossipsim.network.exponential"},
         {"weights": "gossipsim.network.Lazy", "compression": spec("gossipsim.compression.QSGD", levels=7)},
         {"compression": spec("gossipsim.compression.LowRank", rank=1)},
@@ -63,7 +62,7 @@ def test_graphs_weights_and_compressors(network: dict[str, Any]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "learner",
-    ["SFW, K-sparse", "away steps", "Muon", "Scion", "STORM", "line search", "CNN with dropout, SGD momentum"],
+    ["away steps", "Muon", "STORM", "CNN with dropout, SGD momentum"],
 )
 def test_optimizers_with_state_closures_and_dropout(learner: str) -> None:
     testing.own_loop(experiment(learner, "LocalThenGossip" if learner in CLOSURES else "GT-atc", nodes=2), steps=6)

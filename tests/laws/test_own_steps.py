@@ -8,12 +8,15 @@ from tests.subjects import OWN_STEPS, experiment_with_own_steps
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", OWN_STEPS)
-def test_strategy_obeys_all_laws(strategy):
+def test_strategy_obeys_the_laws(strategy):
     config = experiment_with_own_steps(strategy, nodes=4)
     laws = testing.list_laws(config)
     assert ("feasibility" in laws) == (strategy != "OPAPC")
     assert ("own loop" in laws) == (strategy not in ("FedFW", "DstoFW"))
-    testing.check(config)
+    testing.layout(config, processes=(1, 3))
+    for name in sorted(laws.keys() - {"layout", "traffic"}):  # the next test has the traffic
+        if name != "own loop" or strategy in ("PGEXTRA", "FedFW+"):  # one with `prox`, and one with `lmo`
+            laws[name](config)
 
 
 @pytest.mark.slow

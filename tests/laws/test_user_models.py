@@ -204,7 +204,10 @@ def _config(subject: str, optimizer: str = "momentum", **trainer: Any) -> dict[s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("subject", SUBJECTS)
+@pytest.mark.parametrize(
+    "subject",
+    ["frozen parts", "buffers", "unused branches", "dropout in evaluations", "lazy layers", "sparse gradients"],
+)
 def test_user_models_obey_the_layout_law(subject: str) -> None:
     """The same bytes on 1 and 2 processes, also where every node starts from its own draw."""
     testing.layout(_config(subject, init="independent"), processes=(1, 2))

@@ -126,7 +126,7 @@ def test_rehearsal_has_the_costs_of_training(strategy, detail):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["LocalThenGossip", *DRAWING])
+@pytest.mark.parametrize("strategy", ["LocalThenGossip", "DiLoCo, NAdam", *DRAWING])
 def test_seed_does_not_get_the_costs_of_another(strategy):
     document = classify(strategy) | {"seeds": [0, 1]}
     document["trainer"]["params"] |= {"steps": 50, "budget": {"sim_time": 100}}

@@ -149,7 +149,7 @@ def test_a_run_starts_in_a_fork_if_training_would_prevent_forks(parts, monkeypat
     monkeypatch.setattr(parallel_calls, "count_gpus", lambda: 1)
     monkeypatch.setattr(parallel_calls, "MIN_SECONDS", 0)
     monkeypatch.setattr(local, "_run_in_process", None)
-    assert train(steps=200).status == "complete"
+    assert train(steps=1000).status == "complete"  # the fork must not finish before a busy parent has seen its pace
     assert parts == [1, 2]
 
 
