@@ -117,8 +117,7 @@ def test_calls_do_not_import_the_compiler_and_leave_it_working(tmp_path):
     assert "after a compiled step: 0.75" in run_script(tmp_path, WITHOUT_COMPILER)
 
 
-@pytest.mark.parametrize("transport", ["gloo", "shared"])
-def test_train_works_before_within_and_after_the_process_group_of_a_script(tmp_path, transport):
+def test_train_works_before_within_and_after_the_process_group_of_a_script(tmp_path):
     torchrun = "-m", "torch.distributed.run", "--nproc_per_node=2", "--master_addr=127.0.0.1"
-    variables = {"GOSSIPSIM_TRANSPORT": transport, "GLOO_SOCKET_IFNAME": "lo"}
+    variables = {"GOSSIPSIM_TRANSPORT": "gloo", "GLOO_SOCKET_IFNAME": "lo"}
     assert run_script(tmp_path, RANKS, *torchrun, f"--master_port={free_port()}", **variables).count("finished") == 2

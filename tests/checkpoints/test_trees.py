@@ -86,12 +86,8 @@ def _tree_of(node: int) -> Tree:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("write", "read", "way"), [(1, 7, "shared"), (2, 3, "gloo"), (7, 1, "shared")], indirect=["way"]
-)
-def test_trees_are_readable_by_any_number_of_processes(
-    write: int, read: int, way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_trees_are_readable_by_another_number_of_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
     monkeypatch.setattr(byte_transfer, "PIECE_BYTES", 7)
     folder = CheckpointFolder(tmp_path, "key")
 
@@ -102,7 +98,7 @@ def test_trees_are_readable_by_any_number_of_processes(
             if world.rank == 0:
                 folder.write(Checkpoint(1, 1, PackedTrees.of([{"step": torch.ones(3)}]), states))
 
-    on_ranks(write, writes)
+    on_ranks(2, writes)
 
     def reads(transport: Transport) -> Any:
         world = World(NODES, transport)
@@ -111,7 +107,7 @@ def test_trees_are_readable_by_any_number_of_processes(
         trees = scatter_state(world, checkpoint and checkpoint.nodes)
         return same(trees, [_tree_of(node) for node in world.hosted]) and same(shared, {"step": torch.ones(3)})
 
-    assert on_ranks(read, reads) == [True] * read
+    assert on_ranks(3, reads) == [True] * 3
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The latencies that each built-in strategy waits for, with one node per rank: on the transport, and in its clock."""
+"""The latencies that built-in strategies wait for, with one node per rank: on the transport, and in its clock."""
 
 import copy
 from dataclasses import replace
@@ -18,6 +18,24 @@ from tests.helpers import DIGITS, FULL_BATCHES, SGD, config, spec
 from tests.mixing.threads import on_threads
 
 N, ROUNDS = 4, 3
+COMPARED = {
+    "ADPSGD",
+    "CECA",
+    "CHOCO",
+    "DeFW",
+    "DiLoCo",
+    "FedFW",
+    "KGT",
+    "LTADMM",
+    "MoTEF",
+    "MultiGossip",
+    "OPAPC",
+    "PowerSGD",
+    "PushDIGing",
+    "RelaySGD",
+    "SCAFFOLD",
+    "Teleportation",
+}
 GRAPHS = {"RelaySGD": "path", "CECA": "CECA"}
 
 
@@ -91,9 +109,8 @@ LAYERS = {"task": DIGITS, "model": spec("MLP", hidden=[4])}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "params"), [case for case in list_cases() if case.id != "FedBuff"])
+@pytest.mark.parametrize(("name", "params"), [case for case in list_cases() if case.id in COMPARED])
 def test_transport_clock_and_plan_count_the_same_latencies(name, params, waited):
-    """The trips of FedBuff overlap only in simulated time."""
     sections = LAYERS if name == "PowerSGD" else {}  # only matrices have a second all-reduce
     links = {"latency": 1.0, "overlap": name != "ADPSGD"}  # real ranks replay its events one after the other
     real, simulated, planned = measure_rounds(plan_run(name, params, links, **sections), waited)

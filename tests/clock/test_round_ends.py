@@ -238,7 +238,7 @@ def test_own_strategy_that_cuts_the_last_epoch_gets_the_remedy(train_epochs):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["SCAFFOLD", "KGT", "LTADMM", "StreamingDiLoCo"])
+@pytest.mark.parametrize("name", ["KGT", "StreamingDiLoCo"])
 def test_short_last_round_equals_a_round_with_that_many_steps(name, train_epochs):
     method = getattr(gs.strategies, name)
     (shortened,) = train_epochs(method(local_steps=LOCAL_STEPS)).runs

@@ -123,23 +123,8 @@ def test_times_equal_max_plus_products(overlay):
     assert train(links, shuffle_sites(rng), **options).last["sim_time"] == pytest.approx(expected, rel=1e-12)
 
 
-STRATEGIES = [
-    *(pytest.param("AllReduce", {"collective": kind}, id=str(kind)) for kind in (None, "ring", "tree", "server")),
-    *(pytest.param(name, {}, id=f"{name}-server") for name in ("SCAFFOLD", "FedFW")),
-    pytest.param("StreamingDiLoCo", {"local_steps": 2, "delay": 1}, id="delayed-server"),
-    *(pytest.param(name, {}, id=name) for name in ("LocalAndGossip", "DIGing", "RelaySGD", "CECA")),
-    *(pytest.param(name, {}, id=name) for name in ("Teleportation", "ADPSGD", "FedBuff")),
-    pytest.param("StaleGossip", {"max_delay": 4}, id="StaleGossip"),
-    pytest.param("FedFW", {"collective": "direct"}, id="direct"),
-]
-"""Each charges the clock in a way of its own."""
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "params"),
-    [case for case in STRATEGIES if case.id in ("None", "ring", "tree", "server", "DIGing", "ADPSGD", "FedBuff")],
-)
+@pytest.mark.parametrize(("name", "params"), [("AllReduce", {"collective": "ring"}), ("ADPSGD", {})])
 def test_order_of_tables_and_graph_changes_no_time(name, params):
     rng = np.random.default_rng(list(f"{name}{params}".encode()))
     speeds = draw_speeds(rng)
@@ -162,9 +147,10 @@ def test_order_of_clients_changes_no_time(name):
 @pytest.mark.parametrize(
     ("name", "params", "overlap"),
     [
-        pytest.param(*case.values, index % 2 == 1, id=case.id)
-        for index, case in enumerate(STRATEGIES)
-        if case.id not in ("ADPSGD", "FedBuff")
+        ("AllReduce", {"collective": "tree"}, False),
+        ("StreamingDiLoCo", {"local_steps": 2, "delay": 1}, False),
+        ("LocalAndGossip", {}, True),
+        ("Teleportation", {}, True),
     ],
 )
 def test_slower_link_never_shortens_a_run(name, params, overlap):

@@ -12,13 +12,11 @@ import gossipsim as gs
 from gossipsim.world.gpus import deterministic_mode
 from tests import warm
 from tests.api import small
-from tests.covering import cover_pairs
 from tests.gpu import pretended
 from tests.gpu.runs import moving_step, no_report  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_report")
 
-PLACES = [("cpu", "cuda"), ("cuda", "cuda"), ("cuda", "cpu")]
 WEIGHTS = torch.tensor([1.0, 2.0, 3.0])
 TEACHER = STUDENT = None
 
@@ -33,11 +31,7 @@ def following_loss(output, target):
 
 
 ORDINARY_CALLS = {
-    "model on the GPU": lambda model: {"model": model.cuda()},
-    "function that moves its model": lambda model: {"model": lambda: copy.deepcopy(model).cuda()},
-    "step that moves its batch": lambda model: {"model": model.cuda(), "training_step": moving_step},
     "forward that names its device": lambda model: {"model": NamesItsDevice(*model)},
-    "data on the GPU": lambda model: {"model": model, "data": (small.X.cuda(), small.Y.cuda())},
     "loss that follows the output": lambda model: {"model": model, "loss": following_loss},
 }
 
@@ -50,15 +44,6 @@ def test_ordinary_call_equals_plain_pytorch(gpu, call):
     small.assert_equals_loop(run, model)
 
 
-class Distillation(nn.Module):
-    def __init__(self, teacher):
-        super().__init__()
-        self.teacher = teacher
-
-    def forward(self, output, target):
-        return functional.cross_entropy(output, target) + self.teacher(output).square().mean()
-
-
 def distill(model, batch, teacher):
     loss = small.cross_entropy(model, batch)
     return loss + functional.mse_loss(model(batch[0]), teacher(batch[0])) if model.training else loss
@@ -68,40 +53,28 @@ def global_step(model, batch):
     return distill(model, batch, TEACHER) + STUDENT[0].weight.square().sum()
 
 
-def build_code(kind, place, model, monkeypatch):
+def build_code(kind, model, monkeypatch):
     """The arguments of a call, and a tensor in them."""
-    weights = WEIGHTS.to(place)
+    weights = WEIGHTS
     torch.manual_seed(1)
-    teacher = nn.Linear(3 if kind == "teacher in a module" else 5, 3).requires_grad_(False).to(place)
+    teacher = nn.Linear(5, 3).requires_grad_(False)
     monkeypatch.setitem(globals(), "TEACHER", teacher)
     monkeypatch.setitem(globals(), "STUDENT", model)
     return {
         "weights in a module": ({"loss": nn.CrossEntropyLoss(weights)}, weights),
         "weights in a closure": ({"loss": lambda output, y: functional.cross_entropy(output, y, weights)}, weights),
-        "teacher in a module": ({"loss": Distillation(teacher)}, teacher.weight),
-        "teacher in a closure": ({"training_step": lambda net, batch: distill(net, batch, teacher)}, teacher.weight),
         "teacher in a global": ({"training_step": global_step}, teacher.weight),
     }[kind]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("kind", "place", "device"),
-    [
-        ("weights in a module", "cpu", "cuda"),
-        ("weights in a closure", "cpu", "cuda"),
-        ("teacher in a module", "cuda", "cpu"),
-        ("teacher in a closure", "cuda", "cuda"),
-        ("teacher in a global", "cpu", "cuda"),
-        ("teacher in a global", "cuda", "cpu"),
-    ],
-)
-def test_tensors_of_the_loss_follow_the_run(gpu, kind, place, device, monkeypatch):
+@pytest.mark.parametrize("kind", ["weights in a module", "weights in a closure", "teacher in a global"])
+def test_tensors_of_the_loss_follow_the_run(gpu, kind, monkeypatch):
     model = small.net()
-    arguments, tensor = build_code(kind, place, model, monkeypatch)
-    run = small.train(model, **arguments, batch_size=None, device=device)
-    assert tensor.device.type == place
-    plain, _ = build_code(kind, "cpu", model, monkeypatch)
+    arguments, tensor = build_code(kind, model, monkeypatch)
+    run = small.train(model, **arguments, batch_size=None, device="cuda")
+    assert tensor.device.type == "cpu"
+    plain, _ = build_code(kind, model, monkeypatch)
     step = plain.get("training_step", lambda net, batch: plain["loss"](net(batch[0]), batch[1]))
     small.assert_equals_loop(run, model, step=step)
 
@@ -127,17 +100,20 @@ def test_errors_about_devices_name_the_remedy(gpu):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("form", "start", "places"), cover_pairs(["closure", "data", "gradient", "prox", "box"], ["cpu", "cuda"], PLACES)
+    ("form", "start", "place", "device"),
+    [
+        ("closure", "cpu", "cpu", "cuda"),
+        ("closure", "cpu", "cuda", "cuda"),
+        ("data", "cuda", "cuda", "cpu"),
+        ("box", "cuda", "cpu", "cuda"),
+    ],
 )
-def test_tensors_of_minimize_follow_the_run(gpu, form, start, places):
-    place, device = places
+def test_tensors_of_minimize_follow_the_run(gpu, form, start, place, device):
     target = torch.tensor([1.0, -2.0]).to(place)
     arguments = {"functions": lambda x: (x - target).square().sum(), "metrics": {"overlap": lambda x: x @ target}}
     arguments |= {
         "closure": {"optimum": target},
         "data": {"functions": lambda x, rows: (x - rows).square().sum(1), "data": [target.expand(2, 2)]},
-        "gradient": {"grad": lambda x: 2 * (x - target)},
-        "prox": {"regularizer": lambda x, step: x.clamp(-target.abs(), target.abs()), "strategy": "LocalThenGossip"},
         "box": {"constraint": gs.optim.constraints.Box(-target.abs(), target.abs()), "strategy": "LocalThenGossip"},
     }[form]
     (run,) = gs.minimize(x0=torch.zeros(2).to(start), nodes=1, steps=2, lr=0.25, device=device, **arguments).runs

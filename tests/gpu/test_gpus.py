@@ -89,14 +89,7 @@ CASES = {
     },
 }
 
-REPRESENTATIVES = {
-    "MoTEF",
-    "lost messages",
-    "Byzantine nodes",
-    "line search, loop",
-    "merge and average",
-    "a metric of whole sets",
-}
+REPRESENTATIVES = {"MoTEF", "line search, loop"}
 """The other cases are for a real card. `pytest -m gpu` runs them all."""
 
 

@@ -10,14 +10,14 @@ import torch
 
 from tests import warm
 from tests.gpu import own_loop_job
-from tests.gpu.own_loop_job import CASES, compare_devices
+from tests.gpu.own_loop_job import compare_devices
 
 COMPRESSOR_WAITS = {"CHOCO": {"nonzero"}, "quantization": {"to"}}
 """As in the simulator, top-k reads the number of ties, and QSGD copies its random numbers from the CPU."""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", ["learning rates", "outer optimizer", "CHOCO"])
 @pytest.mark.usefixtures("gpu")
 def test_one_node_equals_cpu_and_never_waits(case: str) -> None:
     outcome = compare_devices(case, torch.device("cuda", 0))

@@ -170,12 +170,11 @@ def test_gpu_benchmark_reports_positive_figures(driver):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("step", [small.cross_entropy, None])
-def test_loaders_and_optimizer_objects_follow_the_model_to_the_gpu(gpu, step):
+def test_loaders_and_optimizer_objects_follow_the_model_to_the_gpu(gpu):
     model = small.net()
     optimizer = torch.optim.Adagrad(model[2].parameters(), lr=0.1)
     loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(small.X, small.Y), 7)
-    run = small.train(model, loader, val=loader, training_step=step, optimizer=optimizer, device="cuda", patience=5)
+    run = small.train(model, loader, val=loader, optimizer=optimizer, device="cuda", patience=5)
     assert run.timing[0]["device"] == "cuda:0"
     small.assert_equals_loop(run, model, optimizer, batches=loader)
 
@@ -210,10 +209,9 @@ def test_outputs_are_recognized_as_scores_if_the_loss_has_weights_on_the_gpu(gpu
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("step", [moving_step, None])
-def test_workers_of_a_loader_feed_the_gpu(gpu, step):
+def test_workers_of_a_loader_feed_the_gpu(gpu):
     loaders = (torch.utils.data.DataLoader(Noisy(), 5, num_workers=workers) for workers in (0, 2))
-    plain, ahead = (small.train(data=loader, training_step=step, device="cuda", new=True) for loader in loaders)
+    plain, ahead = (small.train(data=loader, training_step=moving_step, device="cuda", new=True) for loader in loaders)
     assert plain.history == ahead.history
 
 

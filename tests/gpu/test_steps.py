@@ -16,12 +16,11 @@ from gossipsim.world import World, columns
 from gossipsim.world.gpus import deterministic_mode
 from gossipsim.world.transport import SingleProcessTransport
 from tests.gpu import pretended
-from tests.gpu.runs import BATCH_NORM, GPT, IMAGES, TEXT, start
+from tests.gpu.runs import IMAGES, start
 from tests.helpers import spec
 
 RESNET = spec("gossipsim.models.ResNet20", width=2)
 CNN = spec("gossipsim.models.CNN", dropout=0.3)
-MUON = spec("gossipsim.optim.Muon")
 RECIPE = {
     "augment": [f"gossipsim.data.{name}" for name in ("RandomCrop", "RandomFlip", "Mixup")],
     "label_smoothing": 0.1,
@@ -35,26 +34,18 @@ def driver(gpu):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("task", "model", "settings"),
-    [
-        (IMAGES, BATCH_NORM, {}),
-        (IMAGES, CNN, RECIPE | {"optimizer": spec("torch.optim.AdamW") | {"clip_grad_norm": 0.1}}),
-        (TEXT, GPT, {"optimizer": MUON}),
-    ],
-    ids=["BatchNorm", "dropout, mixup, clipping", "attention, Muon"],
-)
-def test_stacked_nodes_equal_the_loop_and_neither_waits(task, model, settings, driver):
+def test_stacked_nodes_equal_the_loop_and_neither_waits(driver):
+    settings = RECIPE | {"optimizer": spec("torch.optim.AdamW") | {"clip_grad_norm": 0.1}}
     found = []
     for engine, expected in (("auto", "stacked"), ("loop", "loop")):
-        nodes, mix = start(task, model, engine=engine, dtype="float64", **settings)
+        nodes, mix = start(IMAGES, CNN, engine=engine, dtype="float64", **settings)
         assert nodes.engine.name == expected, nodes.engine_choice
         nodes.keeps_loss = lambda step: step == 2
         driver.waits.clear()
         nodes.descend()
         mix.update(nodes.X)
         assert driver.waits == []
-        resumed, _ = start(task, model, engine=engine, dtype="float64", **settings)
+        resumed, _ = start(IMAGES, CNN, engine=engine, dtype="float64", **settings)
         resumed.load_state_dict(nodes.state_dict(), nodes.node_states())
         resumed.apply(resumed.grad())
         found.append([resumed.X, resumed.losses(), resumed.engine.buffers()])

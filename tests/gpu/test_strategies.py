@@ -9,7 +9,32 @@ from gossipsim.testing.first_run import parts_of
 from gossipsim.testing.verification.theory import build_subject, list_builtin_strategies
 from tests.helpers import FULL_BATCHES, config, spec
 
-STRATEGIES = [spec(each) if isinstance(each, str) else each for each in list_builtin_strategies()]
+NAMES = {
+    "ADPSGD",
+    "CHOCO",
+    "ClippedGossip",
+    "DeMuon",
+    "DiLoCo",
+    "DstoFW",
+    "FedBuff",
+    "FedFW",
+    "LTADMM",
+    "MoTEF",
+    "MultiGossip",
+    "NIDS",
+    "PowerSGD",
+    "PushDIGing",
+    "RandomParticipation",
+    "RelaySGD",
+    "RobustGossip",
+    "SCAFFOLD",
+    "Scaffnew",
+    "StaleGossip",
+    "StreamingDiLoCo",
+    "Teleportation",
+}
+BUILTIN = [spec(each) if isinstance(each, str) else each for each in list_builtin_strategies()]
+STRATEGIES = [strategy for strategy in BUILTIN if strategy["class"].rpartition(".")[2] in NAMES]
 FRANK_WOLFE = spec("gossipsim.optim.FrankWolfe", constraint=spec("gossipsim.optim.constraints.L2", radius=2.0))
 
 

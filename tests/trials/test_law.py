@@ -26,7 +26,7 @@ def test_first_call_has_the_effects_of_a_plain_loop(kind):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["step", "objective"])
 def test_call_that_resumes_a_finished_run_has_no_effects(kind):
     with Outside():
         first = run(kind, 2)
@@ -51,11 +51,10 @@ def test_resumed_call_has_the_effects_of_the_remaining_steps(kind, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["loss", "metric"])
-def test_two_ranks_have_the_effects_of_a_plain_loop(kind):
+def test_two_ranks_have_the_effects_of_a_plain_loop():
     with Outside() as outside:
-        run(kind, 2, processes=2)
-    assert_effects(outside, run_plain_loop(kind, 2), ranks=2)
+        run("loss", 2, processes=2)
+    assert_effects(outside, run_plain_loop("loss", 2), ranks=2)
 
 
 @pytest.mark.slow

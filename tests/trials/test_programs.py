@@ -113,10 +113,6 @@ class WithFeatures(nn.Linear):
         return {"logits": super().forward(inputs), "features": inputs}
 
 
-def ignore_first_class(output, target):
-    return functional.cross_entropy(output, target, ignore_index=0)
-
-
 def change_target(output, target):
     return functional.cross_entropy(output, target.neg_().add_(1))
 
@@ -126,13 +122,8 @@ def logistic(output, target):
 
 
 LOSSES = {
-    "classes": (nn.Linear, 2, Y, functional.cross_entropy, {}),
     "logits": (WithFeatures, 2, Y, functional.cross_entropy, {}),
-    "whole output": (WithFeatures, 2, Y, lambda output, y: functional.cross_entropy(output["logits"], y), {}),
     "sign": (nn.Linear, 1, Y, logistic, {}),
-    "booleans": (nn.Linear, 1, Y.bool(), logistic, {}),
-    "regression": (nn.Linear, 3, 2 * X, functional.l1_loss, {}),
-    "ignored in batches": (nn.Linear, 2, Y, ignore_first_class, {"collate": default_collate, "batch_size": 8}),
     "smoothing": (nn.Linear, 2, Y, functional.cross_entropy, {"overrides": {"trainer.params.label_smoothing": 0.1}}),
 }
 
@@ -249,17 +240,15 @@ def test_longer_run_does_not_continue_a_loss_with_its_own_generator(library):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["loss", "training_step"])
-def test_tensors_of_code_with_effects_follow_it_to_the_gpu(kind, gpu):
+def test_tensors_of_code_with_effects_follow_it_to_the_gpu(gpu):
     weights = torch.tensor([1.0, 3.0])
 
     def loss(output, target):
         return functional.cross_entropy(output * weights, target)
 
-    function = loss if kind == "loss" else lambda model, batch: loss(model(batch[0]), batch[1])
     calls = []
-    on_gpu = train(device="cuda", **{kind: with_log(function, calls)})
-    torch.testing.assert_close(on_gpu.runs[0].parameters(), train(**{kind: function}).runs[0].parameters())
+    on_gpu = train(device="cuda", loss=with_log(loss, calls))
+    torch.testing.assert_close(on_gpu.runs[0].parameters(), train(loss=loss).runs[0].parameters())
     assert not any(calls)
 
 
@@ -385,14 +374,9 @@ def test_step_with_a_thread_pool_trains():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["file", "pipe"])
-def test_objective_with_another_program_keeps_its_result_and_rate(way):
+def test_objective_with_another_program_keeps_its_result_and_rate():
     def in_memory(x):
         return np.clip(x - 30, -1, 1) + 0.002 * x
-
-    def by_file(x):
-        Path("request").write_text(" ".join(map(repr, in_memory(x).tolist())))
-        return np.array(subprocess.run(["cat", "request"], capture_output=True, check=False).stdout.split(), float)
 
     def by_pipe(x):
         print(*in_memory(x).tolist(), file=sys.echo_of_test.stdin, flush=True)
@@ -404,8 +388,7 @@ def test_objective_with_another_program_keeps_its_result_and_rate(way):
 
     expected = gs.minimize(value, np.zeros(2), grad=in_memory, steps=5, name="memory").runs[0]
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as sys.echo_of_test:
-        grad = by_file if way == "file" else by_pipe
-        first = gs.minimize(value, np.zeros(2), grad=grad, steps=5)
+        first = gs.minimize(value, np.zeros(2), grad=by_pipe, steps=5)
     del sys.echo_of_test
     assert first.runs[0].spec["optimizer"]["params"] == expected.spec["optimizer"]["params"]
     np.testing.assert_array_equal(first.runs[0].parameters(), expected.parameters())

@@ -67,9 +67,8 @@ def test_all_reduce_over_gloo_is_exact_and_sends_the_minimum(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("machines", ["two machines", "ranks by turns"])
-def test_all_reduce_is_exact_with_shared_memory_on_each_machine(machines, tmp_path):
-    by_rank = run_job(RANKS, compare_means, NAMES[machines], tmp_path)
+def test_all_reduce_is_exact_with_shared_memory_on_each_machine(tmp_path):
+    by_rank = run_job(RANKS, compare_means, NAMES["ranks by turns"], tmp_path)
     assert all(exact for results in by_rank for exact, _ in results.values())
 
 

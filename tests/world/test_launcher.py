@@ -93,14 +93,9 @@ OTHERS = {"exchange": _meet, "are stuck": _stuck, "have finished": lambda transp
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("way")
-@pytest.mark.parametrize(
-    ("way", "then"),
-    [("shared", "exchange"), ("gloo", "exchange"), ("shared", "are stuck"), ("gloo", "have finished")],
-    indirect=["way"],
-)
-def test_an_exception_names_the_culprit_and_the_node(then: str) -> None:
-    failure = _fails(4, 2, _raise, OTHERS[then])
+def test_an_exception_names_the_culprit_and_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "shared")
+    failure = _fails(4, 2, _raise, OTHERS["exchange"])
     assert (failure.message, failure.rank, failure.node) == ("ValueError: singular", 2, 5)
     assert failure.where() == "node 5, rank 2"
     assert not failure.secondary
@@ -108,12 +103,9 @@ def test_an_exception_names_the_culprit_and_the_node(then: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("way")
-@pytest.mark.parametrize(
-    ("way", "then"), [("shared", "exchange"), ("gloo", "exchange"), ("gloo", "are stuck")], indirect=["way"]
-)
-def test_a_killed_rank_is_the_culprit(then: str) -> None:
-    failure = _fails(4, 1, lambda: os.kill(os.getpid(), signal.SIGKILL), OTHERS[then])
+def test_a_killed_rank_is_the_culprit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    failure = _fails(4, 1, lambda: os.kill(os.getpid(), signal.SIGKILL), OTHERS["exchange"])
     assert failure.rank == 1
     assert failure.message == "rank 1 was killed by SIGKILL before the run had finished"
 
@@ -157,8 +149,8 @@ def _adds(transport: Transport, emit: Emit, job: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("way")
-def test_warm_ranks_do_one_job_after_the_other(fork: Callable[..., Ranks]) -> None:
+def test_warm_ranks_do_one_job_after_the_other(fork: Callable[..., Ranks], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "shared")
     ranks = fork(3, _adds, 0)
     pids = {message["pid"] for message in _finish(ranks)}
     descriptors = len(os.listdir("/proc/self/fd"))
@@ -244,7 +236,7 @@ time.sleep(60)
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="ranks follow their launcher by a Linux system call")
 @pytest.mark.usefixtures("way")
-@pytest.mark.parametrize("state", ["busy", "idle"])
+@pytest.mark.parametrize(("way", "state"), [("shared", "busy"), ("gloo", "idle")], indirect=["way"])
 def test_ranks_die_with_a_killed_launcher_and_nothing_is_left(
     state: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

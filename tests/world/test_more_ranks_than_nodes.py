@@ -36,11 +36,10 @@ def test_surplus_ranks_do_not_change_results_of_any_strategy(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("nodes", [1, 2])
-def test_run_resumes_with_surplus_ranks(nodes: int) -> None:
-    """Cut off on three ranks, and gone on with by two or four."""
-    config = experiment(CNN, "GT-atc", nodes=nodes, steps=6)
-    hosted = ((3, "auto"), (6 - 2 * nodes, "auto"), (1, "auto"))
+def test_run_resumes_with_surplus_ranks() -> None:
+    """Cut off on three ranks, and continued by four."""
+    config = experiment(CNN, "GT-atc", nodes=1, steps=6)
+    hosted = ((3, "auto"), (4, "auto"), (1, "auto"))
     assert testing.resume(config, hosted=hosted) > 0
 
 

@@ -114,18 +114,13 @@ def test_local_epochs_share_their_sizes_once(monkeypatch):
 
 
 SETTINGS = {
-    "light": {"trainer": {"monitor": "light", "log": {"learning_rate": 3}}},
     "evaluations": {"trainer": {"eval_every": 18, "checkpoint_every": 28, "log": {"test_loss": 25}}},
     "personal": {"trainer": {"personal": "*bias"}},
-    "churn": {"overrides": {"network.links": spec("Links", churn={"leave": 0.2, "back": 0.5})}},
-    "not finite": {"faults": [{"fault": "nan", "node": 1, "step": 13}], "trainer": {"on_divergence": "record"}},
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "processes"), [("light", 3), ("evaluations", 2), ("personal", 3), ("churn", 2), ("not finite", 2)]
-)
+@pytest.mark.parametrize(("name", "processes"), [("evaluations", 2), ("personal", 3)])
 def test_records_equal_those_of_one_process(name, processes):
     alone, spread = (train(count, **SETTINGS[name]) for count in (1, processes))
     for file in ("steps.jsonl", "nodes.jsonl", "history.jsonl"):

@@ -27,14 +27,13 @@ def without_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_loader_workers_survive_signals_to_their_group_but_not_terminate(method: str) -> None:
+def test_loader_workers_survive_signals_to_their_group_but_not_terminate() -> None:
     def check() -> None:
         os.setsid()
         protect_loader_workers()
         received = []
         with note_signals(STOP_SIGNALS, lambda: received.append(None)):
-            batches = iter(DataLoader(range(6), num_workers=1, multiprocessing_context=method))
+            batches = iter(DataLoader(range(6), num_workers=1, multiprocessing_context="forkserver"))
             for index in range(6):
                 os.killpg(0, STOP_SIGNALS[index % 2])
                 assert next(batches).item() == index

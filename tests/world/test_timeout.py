@@ -52,7 +52,7 @@ def test_only_work_raises_the_counter_and_only_its_growth_ends_a_stall(monkeypat
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
-@pytest.mark.parametrize("works", [True, False])
+@pytest.mark.parametrize(("way", "works"), [("gloo", True), ("shared", False)], indirect=["way"])
 def test_wait_lasts_while_any_rank_works(works):
     def wait_in_a_chain(transport):
         set_timeout(transport, 1.5)

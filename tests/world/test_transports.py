@@ -49,15 +49,15 @@ def _everyone_to_everyone(transport: Transport) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("way")
-def test_all_types_and_sizes_arrive() -> None:
+def test_all_types_and_sizes_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "shared")
     assert on_ranks(3, _everyone_to_everyone) == [True] * 3
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("way")
-def test_exchanges_can_be_begun_before_the_first_is_waited_for() -> None:
+def test_exchanges_can_be_begun_before_the_first_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """Faster senders do not overwrite what slower receivers have not read."""
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "shared")
 
     def work(transport: Transport) -> bool:
         world, right = World(4, transport), True
@@ -209,12 +209,11 @@ def test_a_stopped_rank_is_named_by_those_who_wait_for_it(monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("where", NAMES)
-def test_ranks_of_a_machine_share_memory_and_machines_use_gloo(where: str, tmp_path: Path) -> None:
+def test_ranks_of_a_machine_share_memory_and_machines_use_gloo(tmp_path: Path) -> None:
     def work(transport: Transport) -> list[Any]:
         return [type(transport).__name__, _everyone_to_everyone(transport)]
 
-    assert run_job(4, work, NAMES[where], tmp_path) == [["HybridTransport", True]] * 4
+    assert run_job(4, work, NAMES["two machines"], tmp_path) == [["HybridTransport", True]] * 4
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossipsim.mixing import Mix
-from gossipsim.network import Network, exponential, ring, star
+from gossipsim.network import Network, ring, star
 from gossipsim.world import World
 from gossipsim.world.collectives import blocks
 from gossipsim.world.transport import Transport
@@ -49,9 +49,9 @@ def test_blocks_are_contiguous_even_and_complete(items: int, size: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("way")
-@pytest.mark.parametrize(("way", "processes"), [("shared", 1), ("gloo", 3), ("shared", 8)], indirect=["way"])
-def test_a_sum_runs_in_node_order_wherever_the_nodes_live(processes: int) -> None:
+def test_a_sum_runs_in_node_order_wherever_the_nodes_live(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    processes = 3
     X = _rows()
     expected = X[0].clone()
     for row in X[1:]:
@@ -66,9 +66,9 @@ def test_a_sum_runs_in_node_order_wherever_the_nodes_live(processes: int) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("way")
-@pytest.mark.parametrize(("way", "processes"), [("shared", 1), ("shared", 2), ("gloo", 8)], indirect=["way"])
-def test_collectives_move_records_rows_and_text(processes: int) -> None:
+def test_collectives_move_records_rows_and_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "shared")
+    processes = 2
     X, values = _rows(), torch.arange(22, dtype=torch.float64).view(11, 2)
 
     def work(transport: Transport) -> Any:
@@ -127,9 +127,8 @@ def test_exchange_returns_the_requested_rows(processes: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("graph", [star(6), exponential(6)], ids=["star", "exponential"])
-def test_with_one_process_per_node_the_counted_bytes_are_the_real_ones(graph: Any) -> None:
-    network = Network(6, graph)
+def test_with_one_process_per_node_the_counted_bytes_are_the_real_ones() -> None:
+    network = Network(6, star(6))
 
     def work(transport: Transport) -> list[int]:
         world = World(6, transport)

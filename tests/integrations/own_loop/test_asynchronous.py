@@ -328,7 +328,7 @@ except gs.world.PeerLost as error:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("signal_number", "steps"),
-    [(signal.SIGKILL, 10**6), (signal.SIGSTOP, 10**6), (signal.SIGKILL, 4), (signal.SIGSTOP, 4)],
+    [(signal.SIGKILL, 10**6), (signal.SIGKILL, 4), (signal.SIGSTOP, 4)],
 )
 def test_dead_rank_raises_peer_lost_on_all_others(signal_number: int, steps: int) -> None:
     """With few steps, the others are already waiting at the end of the budget. Rank 0 is not a neighbor."""

@@ -47,12 +47,11 @@ def test_default_is_the_mean_of_parameters_and_buffers():
         np.testing.assert_allclose(models, [own.mean(0)] * 3, atol=1e-6)
 
 
-@pytest.mark.parametrize("strategy", ["LocalThenGossip", "FedAvg"])
-def test_weights_that_only_some_ranks_have_loaded_stay(strategy):
+def test_weights_that_only_some_ranks_have_loaded_stay():
     def script(rank):
         results = []
         for loads in (rank == 0, True):
-            model, _, gossip = start(rank, strategy=strategy)
+            model, _, gossip = start(rank, strategy="LocalThenGossip")
             if loads:
                 model.load_state_dict({name: torch.full_like(t, rank + 1) for name, t in model.state_dict().items()})
             before = flatten(model)

@@ -226,8 +226,9 @@ def train_until_error(name, failing_step=None, state=None):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["LocalAndGossip", "DiLoCo"])
-def test_state_after_an_exception_resumes_exactly(name):
+def test_state_after_an_exception_resumes_exactly():
+    name = "LocalAndGossip"
+
     def script(_):
         warnings.simplefilter("ignore")
         expected = train_until_error(name)

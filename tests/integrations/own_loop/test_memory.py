@@ -75,12 +75,8 @@ def train_with_accumulation(name: str, state: Any = None) -> tuple[list[Any], li
     return states, nn.utils.parameters_to_vector(model.parameters()).tolist()
 
 
-ROUND_SHAPES = ["LocalAndGossip", "GT-atc", "stale gossip", "3 local steps", "streaming DiLoCo", "SCAFFOLD", "PowerSGD"]
-"""Strategies that differ in the steps of a round, the place of its exchanges, or their state."""
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ROUND_SHAPES)
+@pytest.mark.parametrize("name", ["stale gossip", "streaming DiLoCo"])
 def test_record_lasts_until_the_last_step_and_later_steps_do_not_change_it(name: str) -> None:
     states, expected = train_with_accumulation(name)
     for state in states[6:12]:

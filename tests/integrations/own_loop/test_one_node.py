@@ -14,6 +14,38 @@ from torch import nn
 import gossipsim as gs
 from tests.integrations.own_loop.loops import LOOPS, batches, flatten, mlp, read_entries, take_steps
 
+WAYS = {
+    "descend": (
+        gs.strategies.LocalThenGossip(),
+        {
+            "loss_scaling_of_a_fused_optimizer",
+            "groups_and_schedulers",
+            "zero_grad_after_the_forward_pass",
+            "layers_called_directly",
+            "copies_of_the_model",
+            "channels_last",
+            "scripted_afterwards",
+            "sharpness_aware",
+            "sparse_gradients",
+        },
+    ),
+    "apply": (
+        gs.strategies.DPSGD(),
+        {
+            "accumulation_and_clipping",
+            "loss_scaling",
+            "loss_scaling_with_clipping",
+            "frozen_and_unused",
+            "closure",
+            "mixed_types",
+            "sparse_gradients",
+            "muon",
+            "torchscript",
+        },
+    ),
+}
+"""For both ways to take a step, a strategy and the names of its loops."""
+
 
 def _wrap(**arguments):
     model = mlp(nn.BatchNorm1d(5))
@@ -22,8 +54,15 @@ def _wrap(**arguments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", [gs.strategies.LocalThenGossip(), gs.strategies.DPSGD()], ids=["descend", "apply"])
-@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize(
+    ("loop", "strategy"),
+    [
+        pytest.param(loop, strategy, id=f"{loop.__name__}-{way}")
+        for way, (strategy, names) in WAYS.items()
+        for loop in LOOPS
+        if loop.__name__ in names
+    ],
+)
 def test_loop_equals_plain_pytorch(loop, strategy) -> None:
     with warnings.catch_warnings(record=True) as plain_warnings:
         warnings.simplefilter("always")

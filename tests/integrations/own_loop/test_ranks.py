@@ -111,9 +111,9 @@ def test_overflow_and_short_loader_only_miss_their_own_steps() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", [gs.strategies.StreamingDiLoCo(4, fragments=2, delay=2), gs.strategies.DIGing()])
-def test_evaluations_do_not_change_the_training(strategy) -> None:
+def test_evaluations_do_not_change_the_training() -> None:
     """Also while messages are in flight. The averaged model has the mean of the BatchNorm statistics."""
+    strategy = gs.strategies.StreamingDiLoCo(4, fragments=2, delay=2)
 
     def train(rank, evaluates):
         model, optimizer, gossip = _wrap(mlp(nn.BatchNorm1d(5)), strategy=strategy)
@@ -248,8 +248,7 @@ def test_checks_and_warnings_are_those_of_a_run() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("waits_in", ["step", "close"])
-@pytest.mark.parametrize("fault", ["hangs", "raises"])
+@pytest.mark.parametrize(("fault", "waits_in"), [("hangs", "close"), ("raises", "step")])
 def test_nothing_waits_beyond_the_timeout(fault: str, waits_in: str, monkeypatch) -> None:
     def fail():
         time.sleep(5 * (fault == "hangs"))

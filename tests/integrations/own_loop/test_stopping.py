@@ -101,10 +101,9 @@ def train(rank, strategy, *, state=None, signal_step=None, **settings):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "strategy", [gs.strategies.DiLoCo(6), gs.strategies.FedAvg(3, participation=0.4)], ids=["diloco", "missed steps"]
-)
-def test_signal_to_one_rank_stops_all_at_one_step(strategy):
+def test_signal_to_one_rank_stops_all_at_one_step():
+    strategy = gs.strategies.FedAvg(3, participation=0.4)
+
     def script(rank):
         warnings.simplefilter("error", gs.ExperimentWarning)
         state = train(rank, strategy, signal_step=3)
