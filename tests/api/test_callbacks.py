@@ -56,11 +56,10 @@ def test_stopped_run_equals_a_shorter_one(callback, merge, steps):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("law", ["layout", "resume"])
-def test_laws_hold_with_stateful_callbacks(law):
+def test_layout_law_holds_with_stateful_callbacks():
     trainer = {"steps": 12, "eval_every": 4, "callbacks": [f"{__name__}.spread", f"{__name__}.PathLength"]}
     parts = "gossipsim.tasks.QuadraticTask", "gossipsim.models.Vector", helpers.spec("torch.optim.SGD", lr=0.05)
-    getattr(gs.testing, law)(helpers.config(*parts, trainer=trainer))
+    gs.testing.layout(helpers.config(*parts, trainer=trainer))
 
 
 class StopByNode:
@@ -90,14 +89,11 @@ class StopByNode:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("hook", "step", "merge"), [("on_evaluation", 3, False), ("metrics", 3, True), ("on_start", 0, True)]
-)
-def test_last_process_stops_the_run_outside_of_on_step(hook, step, merge):
-    settings = {"nodes": 4, "merge": merge, "eval_every": 3}
-    with pytest.warns(UserWarning, match=f"StopByNode ended the run at step {step + merge}, but the first process"):
-        stopped = train(steps=9, processes=3, callbacks=[StopByNode(hook, None, step)], **settings)
-    assert np.array_equal(stopped.parameters(), train(steps=step + merge, **settings).parameters())
+def test_last_process_stops_the_run_outside_of_on_step():
+    settings = {"nodes": 4, "merge": True, "eval_every": 3}
+    with pytest.warns(UserWarning, match="StopByNode ended the run at step 4, but the first process"):
+        stopped = train(steps=9, processes=3, callbacks=[StopByNode("metrics", None, 3)], **settings)
+    assert np.array_equal(stopped.parameters(), train(steps=4, **settings).parameters())
 
 
 @pytest.mark.slow

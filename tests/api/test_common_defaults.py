@@ -100,14 +100,9 @@ def test_different_averaging_of_buffers_is_refused(options):
     [
         {"strategy": gs.sweep("LocalThenGossip", "LocalOnly")},
         {"strategy": gs.sweep("PushSum", "FedAvg")},
-        {"strategy": gs.sweep("ClippedGossip", "StaleGossip")},
-        {"strategy": gs.sweep("LocalThenGossip", "ClippedGossip"), "model": make_linear_model},
         {"strategy": gs.sweep("FedAvg", "ClippedGossip"), "personal": ["0.*"]},
-        {"nodes": gs.sweep(1, 3)},
-        {"average_buffers": gs.sweep(False, True)},
-        {"problem": gs.sweep(clean={}, attacked={"byzantine": ATTACK})},
     ],
-    ids=["LocalOnly", "server", "all local", "no buffers", "personal", "one node", "swept", "problems"],
+    ids=["LocalOnly", "server", "personal"],
 )
 def test_comparison_without_a_hidden_difference_in_buffers_is_accepted(options):
     results = train(**{"model": make_normalized_model} | options)

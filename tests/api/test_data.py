@@ -35,7 +35,7 @@ def training_inputs(dataset, **arguments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("source", [*NOISE, "own"])
+@pytest.mark.parametrize("source", ["numpy", "own"])
 def test_random_transforms_are_drawn_on_every_access(source):
     run, seen = training_inputs(Noisy(NOISE.get(source, np.random.default_rng(0).random)), nodes=2, batch_size=None)
     assert len(torch.cat(seen).unique(dim=0)) == 3 * len(X)

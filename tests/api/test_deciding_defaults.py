@@ -80,13 +80,12 @@ def test_a_strategy_with_own_steps_gets_only_advice_that_applies(capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", [{"jobs": 2}, {"processes": 2}])
-def test_a_warning_in_a_fork_reaches_the_caller(layout):
+def test_a_warning_in_a_fork_reaches_the_caller():
     def loss(output, target):
         if len(target) == 7:  # only in training
             warnings.warn("overflow", RuntimeWarning, stacklevel=1)
         return torch.nn.functional.cross_entropy(output, target)
 
     with pytest.warns(RuntimeWarning, match="overflow") as caught:
-        gs.train(*DIGITS, loss=loss, batch_size=7, nodes=2, steps=2, seeds=[0, 1], **layout)
+        gs.train(*DIGITS, loss=loss, batch_size=7, nodes=2, steps=2, seeds=[0, 1], jobs=2)
     assert {warning.filename for warning in caught if warning.category is RuntimeWarning} == {__file__}

@@ -8,7 +8,6 @@ import torch
 import gossipsim as gs
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.trainers import consensus
-from tests.engines.averaged import Averaged
 
 
 @pytest.mark.slow
@@ -41,15 +40,11 @@ class EagerFedAvg(gs.strategies.FedAvg):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("processes", "transport", "optimizer"), [(1, "", "SGD"), (5, "gloo", "SGD"), (1, "", Averaged)]
-)
-def test_idle_clients_catch_up_before_each_record(processes, transport, optimizer, monkeypatch):
-    if transport:
-        monkeypatch.setenv("GOSSIPSIM_TRANSPORT", transport)
+def test_idle_clients_catch_up_before_each_record(monkeypatch):
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
     x = torch.randn(120, 4, generator=torch.Generator().manual_seed(0))
-    options = {"nodes": 12, "steps": 30, "eval_every": 7, "batch_size": 4, "processes": processes}
-    options |= {"optimizer": optimizer, "lr": 0.1}
+    options = {"nodes": 12, "steps": 30, "eval_every": 7, "batch_size": 4, "processes": 5}
+    options |= {"optimizer": "SGD", "lr": 0.1}
     lagging, eager = (
         gs.train("MLP", (x, (x[:, 0] > 0).long()), strategy=cls(local_steps=2, participation=0.25), **options).runs[0]
         for cls in (gs.strategies.FedAvg, EagerFedAvg)

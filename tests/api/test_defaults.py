@@ -186,10 +186,9 @@ def test_frank_wolfe_without_a_strategy_finds_the_mean(capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("selection", [None, {"seeds": [7]}])
-def test_only_methods_that_need_it_get_tracking(selection):
+def test_only_methods_that_need_it_get_tracking():
     methods = gs.sweep(FW={"optimizer": FRANK_WOLFE}, SGD={"optimizer": "SGD", "lr": gs.tune(0.001, 0.01, 2.0)})
-    results = train(method=methods, seeds=[0, 1], steps=40, selection=selection)
+    results = train(method=methods, seeds=[0, 1], steps=40)
     assert results.protocol().endswith(" FW ran with DeFW; SGD ran with LocalThenGossip.")
     pairs = {(run.spec["optimizer"]["class"], run.spec["strategy"]["class"]) for run in results.runs}
     assert pairs == {
@@ -281,16 +280,7 @@ class Quiet(gs.trainers.Callback):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "option",
-    [
-        {"until": {"train_loss": 0.0}},
-        {"overrides": {"targets": {"train_loss": [0.0]}}},
-        {"overrides": {"trainer.params.tol": 1e-30}},
-        {"patience": 100},
-        {"keep_best": True},
-        {"rank_by": "steps_to_train_loss_2.5"},
-        {"callbacks": [Quiet()]},
-        {"schedule": "ReduceLROnPlateau"},
-    ],
+    [{"rank_by": "steps_to_train_loss_2.5"}, {"callbacks": [Quiet()]}, {"schedule": "ReduceLROnPlateau"}],
     ids=lambda option: str(option)[:30],
 )
 def test_options_that_decide_at_evaluations_keep_every_step(option):

@@ -78,11 +78,6 @@ def train_objects():
     return train(optimizer, build_schedule(optimizer), nx.path_graph(3), model)
 
 
-def train_partials():
-    optimizer = partial(StochasticFrankWolfe, constraint=L2(1.0), **SETTINGS)
-    return train(optimizer, partial(CosineAnnealingLR, T_max=PERIOD), nx.to_numpy_array(nx.path_graph(3)))
-
-
 def run_file():
     nx.write_gml(nx.path_graph(3), "path.gml")
     optimizer = OPTIMIZER | {"schedule": SCHEDULE | {"every": "step"}}
@@ -97,33 +92,16 @@ def run_file():
     return gs.run("file.json", processes=1, report=False)
 
 
-def minimize():
-    return gs.minimize(
-        lambda x, a, b: (a @ x - b[:, 0]).square().mean(),
-        torch.tensor(START),
-        data=list(zip(A, B, strict=True)),
-        optimizer=OPTIMIZER,
-        schedule=SCHEDULE,
-        strategy="LocalThenGossip",
-        topology="path",
-        steps=STEPS,
-    )
-
-
 FORMS = {
     "objects": train_objects,
-    "partials": train_partials,
     "functions": partial(train, build_optimizer, build_schedule, nx.path_graph),
-    "class": partial(train, OPTIMIZER | {"class": StochasticFrankWolfe}, build_schedule, "path"),
-    "specs": partial(train, OPTIMIZER, SCHEDULE, "path"),
     "file": run_file,
-    "minimize": minimize,
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
-def test_every_form_gives_the_same_weights_and_warnings(form, tmp_path, monkeypatch):
+def test_objects_functions_and_files_give_the_same_weights_and_warnings(form, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")

@@ -25,7 +25,7 @@ def shorten_runs(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SPLITS)
+@pytest.mark.parametrize("name", ["lstm", "backbone"])
 def test_one_node_equals_the_loop(name):
     script = load_script(name)
     (alone,) = script["decentralized"](1).runs

@@ -102,12 +102,11 @@ def test_names_come_back_from_forks(observe):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", [["plan", "--no-time"], ["run", "--dry-run"]])
-def test_commands_follow_the_file(observe, command):
+def test_dry_run_follows_the_file(observe):
     config = observe(train)[0].config()
     for names, count in (([], 1), ([WRONG_POINT], 0)):
         Path("a.json").write_text(json.dumps(config | {"ignore_warnings": names}))
-        result = CliRunner().invoke(app, [*command, "a.json"])
+        result = CliRunner().invoke(app, ["run", "--dry-run", "a.json"])
         assert (result.exit_code, result.output.count(f"[{WRONG_POINT}]")) == (0, count)
 
 

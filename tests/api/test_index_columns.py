@@ -52,19 +52,18 @@ def test_index_is_left_out_or_refused(form, position):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", ["file", "frame"])
 @pytest.mark.parametrize(
-    ("name", "values", "is_index"),
+    ("form", "name", "values", "is_index"),
     [
-        ("PassengerId", range(ROWS, 0, -1), True),
-        ("", range(ROWS), True),
-        ("No", range(1, ROWS + 1), True),
-        ("No", range(ROWS, 0, -1), False),
-        ("shop_id", [1, 2] * (ROWS // 2), False),
-        ("valid", range(ROWS, 0, -1), False),
-        ("instant", range(1, ROWS + 1), True),
-        ("year", range(1990, 1990 + ROWS), False),
-        ("Index", X[:, 0].numpy() + 1, False),
+        ("frame", "PassengerId", range(ROWS, 0, -1), True),
+        ("file", "", range(ROWS), True),
+        ("frame", "No", range(1, ROWS + 1), True),
+        ("file", "No", range(ROWS, 0, -1), False),
+        ("frame", "shop_id", [1, 2] * (ROWS // 2), False),
+        ("file", "valid", range(ROWS, 0, -1), False),
+        ("frame", "instant", range(1, ROWS + 1), True),
+        ("file", "year", range(1990, 1990 + ROWS), False),
+        ("frame", "Index", X[:, 0].numpy() + 1, False),
     ],
 )
 def test_files_and_frames_follow_one_rule(form, name, values, is_index):

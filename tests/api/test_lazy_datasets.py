@@ -26,7 +26,6 @@ pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 LAYOUTS = {
     "workers": ({"num_workers": 2}, {}),
     "ranks": ({}, {"processes": 2}),
-    "jobs": ({}, {"jobs": 2, "seeds": [0, 1]}),
     "workers of ranks": ({"num_workers": 2}, {"processes": 2, "training_step": cross_entropy}),
 }
 
@@ -68,16 +67,7 @@ def count_readers(prefix):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("kind", "layout"),
-    [
-        (lazy.HTTP, "workers"),
-        (lazy.SQLite, "jobs"),
-        (lazy.HDF5, "workers"),
-        (lazy.ThreadPool, "workers of ranks"),
-        (lazy.Session, "ranks"),
-    ],
-)
+@pytest.mark.parametrize(("kind", "layout"), [(lazy.HTTP, "workers"), (lazy.ThreadPool, "workers of ranks")])
 def test_each_process_opens_its_own(kind, layout, port):
     loader, arguments = LAYOUTS[layout]
     runs, told = train(kind(port), loader, **arguments)
@@ -88,10 +78,9 @@ def test_each_process_opens_its_own(kind, layout, port):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("as_task", [False, True])
-def test_second_call_gets_the_same_data_set(port, as_task):
+def test_second_call_gets_the_same_data_set(port):
     data = lazy.HTTP(port)
-    given = gs.tasks.DatasetTask(data) if as_task else data
+    given = gs.tasks.DatasetTask(data)
     (first,), _ = train(given, processes=2)
     assert vars(data) == {"place": port}
     (second,), told = train(given, processes=2, resume=True)

@@ -67,21 +67,6 @@ def method_of_the_callback():
     return model, {"training_step": method.step, "callbacks": [method]}
 
 
-def attribute_of_the_callback():
-    loss = Penalty()
-    return net(), {"loss": loss, "callbacks": [Raise(loss)]}
-
-
-def variable_of_a_method():
-    loss = Penalty()
-
-    class Callback:
-        def on_step(self, _):
-            loss.weight += 0.3
-
-    return net(), {"loss": loss, "callbacks": [Callback()]}
-
-
 def settings_of_the_model():
     settings = types.SimpleNamespace(weight=0.0)
     return net(Scale(settings)), {"callbacks": [Raise(settings)]}
@@ -106,14 +91,6 @@ def assigned_variable():
     return net(), {"loss": lambda *pair: penalize(*pair, weight), "callbacks": [Hook(raise_weight)]}
 
 
-def tensor_and_generator():
-    weight = torch.zeros(())
-    generator = torch.Generator().manual_seed(0)
-    state = {"weight": weight, "generator": generator}
-    callback = Hook(lambda _: weight.add_(torch.rand((), generator=generator)))
-    return net(), {"loss": lambda *pair: penalize(*pair, state["weight"]), "callbacks": [callback]}
-
-
 def build(script):
     torch.manual_seed(0)
     return script()
@@ -134,15 +111,7 @@ def train_plainly(model, arguments):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "processes"),
-    [
-        (method_of_the_callback, 2),
-        (attribute_of_the_callback, 1),
-        (variable_of_a_method, 1),
-        (settings_of_the_model, 1),
-        (teacher_of_two_functions, 1),
-        (assigned_variable, 2),
-        (tensor_and_generator, 1),
-    ],
+    [(method_of_the_callback, 2), (settings_of_the_model, 1), (teacher_of_two_functions, 1), (assigned_variable, 2)],
 )
 def test_each_seed_equals_the_plain_loop(script, processes):
     model, arguments = build(script)

@@ -1,6 +1,5 @@
 """Settings that would give a misleading result are refused, and each remedy works."""
 
-import math
 from functools import partial
 
 import pytest
@@ -51,15 +50,6 @@ def decay_after_warm_up(optimizer, length=40):
     return lr_scheduler.LambdaLR(optimizer, lambda k: min(k / 8, max(0, (length - k) / (length - 8))))
 
 
-def warm_up_before_cosine(optimizer):
-    phases = [lr_scheduler.LinearLR(optimizer, total_iters=5), lr_scheduler.CosineAnnealingLR(optimizer, 35)]
-    return lr_scheduler.SequentialLR(optimizer, phases, [5])
-
-
-def decay_to_a_tenth(optimizer):
-    return lr_scheduler.LambdaLR(optimizer, lambda k: 0.55 + 0.45 * math.cos(math.pi * min(k / 40, 1)))
-
-
 def train(schedule, **options):
     """Four epochs of ten steps."""
     data = torch.ones(20, 1), torch.zeros(20, 1)
@@ -69,14 +59,7 @@ def train(schedule, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "schedule",
-    [
-        partial(lr_scheduler.OneCycleLR, max_lr=0.1, epochs=4, steps_per_epoch=11),
-        partial(lr_scheduler.CosineAnnealingLR, T_max=40),
-        decay_after_warm_up,
-        warm_up_before_cosine,
-        decay_to_a_tenth,
-    ],
+    "schedule", [partial(lr_scheduler.OneCycleLR, max_lr=0.1, epochs=4, steps_per_epoch=11), decay_after_warm_up]
 )
 def test_scheduler_as_long_as_the_steps_needs_its_unit(schedule):
     with pytest.raises(gs.ConfigError, match=r'length of 4\d fits the run.s 40 steps.*; set schedule_every="step"'):

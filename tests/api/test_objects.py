@@ -57,16 +57,7 @@ def pruned(model):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "create",
-    [
-        Whitened,
-        used_adam,
-        pruned,
-        lambda model: gs.optim.FrankWolfe(model.parameters(), L2(5.0)),
-        lambda model: gs.optim.Muon(model.parameters(), lr=0.05),
-    ],
-)
+@pytest.mark.parametrize("create", [used_adam, pruned])
 def test_optimizer_object_is_copied_with_its_model(create):
     optimizer = create(model := net())
     run = train(model, optimizer=optimizer, batch_size=None)

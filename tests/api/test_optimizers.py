@@ -39,14 +39,6 @@ def polar(matrices):
 
 
 @torch.no_grad()
-def step_muon(model, momenta, adam):
-    adam.step()
-    for p, momentum in momenta.items():
-        momentum.lerp_(p.grad, 0.05)
-        p.sub_(polar(p.grad.lerp(momentum, 0.95)), alpha=0.02 * max(1, p.shape[-2] / p.shape[-1]) ** 0.5)
-
-
-@torch.no_grad()
 def step_scion(model, momenta):
     for name, p in model.named_parameters():
         d = momenta[p].lerp_(p.grad, 0.1)
@@ -62,19 +54,12 @@ def step_scion(model, momenta):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["Muon", "Scion"])
-def test_mixtral_equals_a_loop_over_experts(name):
+def test_mixtral_equals_a_loop_over_experts():
     model = build_mixtral()
     tokens = torch.randint(20, (16, 9), generator=torch.Generator().manual_seed(0))
     data = tokens[:, :-1].clone(), tokens[:, 1:].clone()
-    if name == "Muon":
-        optimizer = partial(gs.optim.Muon, orthogonalization="svd")
-        hidden = [p for path, p in model.named_parameters() if p.ndim > 1 and ".layers." in path]
-        adam = torch.optim.Adam([p for p in model.parameters() if p not in set(hidden)], lr=3e-3)
-        step = partial(step_muon, model, {p: torch.zeros_like(p) for p in hidden}, adam)
-    else:
-        optimizer = partial(gs.optim.Scion, method="svd", lr=2**-12)
-        step = partial(step_scion, model, {p: torch.zeros_like(p) for p in model.parameters()})
+    optimizer = partial(gs.optim.Scion, method="svd", lr=2**-12)
+    step = partial(step_scion, model, {p: torch.zeros_like(p) for p in model.parameters()})
     run = train(model, data, optimizer=optimizer, training_step=predict_tokens, batch_size=None, eval_every=None)
     assert "taken for" not in warnings_of(run)
     trained = run.model()

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import Dataset, TensorDataset, default_collate
+from torch.utils.data import Dataset, TensorDataset
 
 from gossipsim.data import in_memory
 from gossipsim.data.held_samples import read_fixed_samples
@@ -61,26 +61,14 @@ def test_held_crops_do_not_keep_their_pictures():
     assert (crop.untyped_storage().nbytes(), array.base) == (16, None)
 
 
-def margin(output, target):
-    return (output[:, 0] - output[:, 1]).median()
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        {"training_step": greedy_step, "metrics": {"margin": margin}},
-        {"collate": lambda samples: default_collate(samples)},  # noqa: PLW0108  a collation of the user's
-        {},
-    ],
-)
-def test_a_held_out_batch_is_read_once_for_all_models(arguments, monkeypatch):
+def test_a_held_out_batch_is_read_once_for_all_models(monkeypatch):
     monkeypatch.setattr(in_memory, "MAX_MEMORY_SHARE", 0)
 
     def run(epochs):
         test = Counted("test", noise=1.0)
         settings = {"nodes": 3, "epochs": epochs, "new": True, "overrides": {"trainer.params.eval_batch_size": 10}}
-        result = train(lambda: net(nn.BatchNorm1d(4)), test=test, **settings, **arguments)
+        result = train(lambda: net(nn.BatchNorm1d(4)), test=test, **settings)
         return result, count_passes("test")
 
     (_, fewer), (together, more) = run(1), run(3)

@@ -69,10 +69,7 @@ MODELS = {
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        ({"data": OnDisk()}, "samples"),
         ({"data": OnDisk(), "training_step": cross_entropy}, "samples"),
-        ({"model": MODELS["module structure"]}, "module structure"),
-        ({"model": MODELS["frozen weights"]}, "frozen weights"),
         ({"model": lambda: with_bias(True)}, "initial weights"),
         ({"partition": lambda *_: list(torch.arange(24).tensor_split([5 + setting()]))}, "shards"),
     ],

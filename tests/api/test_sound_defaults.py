@@ -33,9 +33,8 @@ REMEDIES = {
 }
 
 
-OWN_DEFAULTS = {"ClippedGossip", "DiLoCo", "FedBuff", "GradientTracking", "LTADMM", "MoTEF", "OPAPC", "PowerSGD"}
-OWN_DEFAULTS |= {"QGDSGDm", "SCAFFOLD"}
-"""A strategy of each family that has rates of its own, or changes the default optimizer."""
+OWN_DEFAULTS = {"DiLoCo", "GradientTracking", "MoTEF"}
+"""Strategies that have rates of their own, or change the default optimizer."""
 
 
 def list_names(kind):

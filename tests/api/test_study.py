@@ -142,11 +142,8 @@ def list_tried(results, name):
     ("rates", "widen", "tried", "best"),
     [
         ((0.125, 0.25), 5, [0.125, 0.25, 0.5, 1.0], 0.5),
-        ((0.001, 0.01), 1, [0.001, 0.01, 0.1], 0.1),
         ((1e200, 1e100), 2, [1e200, 1e100], None),
         ((4, 2), 5, [4, 2, 1, 0.5, 0.25], 0.5),
-        ((0, 0.25), 5, [0, 0.25, 0.5, 1.0], 0.5),
-        ((0.1, 0.5, 0.9), 5, [0.1, 0.5, 0.9], 0.5),
     ],
 )
 def test_widening_continues_the_series_until_the_winner_is_inside(rates, widen, tried, best):

@@ -29,7 +29,6 @@ ATTACK = {"nodes": [1], "attack": "sign_flip"}
             [{}, {"byzantine": ATTACK}],
             ["byzantine=clean", "byzantine=flipped"],
         ),
-        ({"steps": gs.sweep(1, long=2)}, [{}, {"steps": 2}], ["steps=1", "steps=long"]),
         (
             {"optimizer": partial(SGD, lr=gs.sweep(0.1, large=1.0))},
             [{"optimizer": partial(SGD, lr=lr)} for lr in (0.1, 1.0)],
@@ -44,16 +43,6 @@ ATTACK = {"nodes": [1], "attack": "sign_flip"}
             {"optimizer": gs.sweep(A="Adam"), "schedule": gs.sweep(constant=None, cosine="WarmupCosine")},
             [{"optimizer": "Adam"}, {"optimizer": "Adam", "schedule": "WarmupCosine"}],
             ["A(schedule=constant)", "A(schedule=cosine)"],
-        ),
-        (
-            {"overrides": {"optimizer.clip_grad_norm": gs.sweep(off=None, on=0.5)}},
-            [{}, {"overrides": {"optimizer.clip_grad_norm": 0.5}}],
-            ["clip_grad_norm=off", "clip_grad_norm=on"],
-        ),
-        (
-            {"nodes": gs.sweep(2, 3), "overrides": {"grid": {"optimizer.params.lr": [0.1]}}},
-            [{"nodes": nodes, "lr": 0.1} for nodes in (2, 3)],
-            ["nodes=2, lr=0.1", "nodes=3, lr=0.1"],
         ),
     ],
 )

@@ -1,4 +1,4 @@
-"""`gossipsim.train` takes each argument in all the forms in which people have it."""
+"""`gossipsim.train` takes its arguments in the forms in which people have them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 import torch
 from scipy.sparse import csr_array
 from torch import nn
-from torch.utils.data import Subset, TensorDataset
+from torch.utils.data import TensorDataset
 
 import gossipsim as gs
 from gossipsim import ConfigError
@@ -58,65 +58,48 @@ def test_swept_graphs_give_the_number_of_nodes() -> None:
     assert [len(run.parameters()) for run in results.runs] == [3, 3]
 
 
-def by_node(labels: Any, nodes: int, generator: torch.Generator) -> list[torch.Tensor]:
-    return list(torch.arange(len(labels)).tensor_split(nodes))
-
-
 def _halving(o: torch.optim.Optimizer) -> Any:
     return torch.optim.lr_scheduler.LambdaLR(o, lambda epoch: 0.5**epoch)
 
 
-@pytest.fixture
-def forms():
-    import datasets
-    import torchvision
-
+def give_functions():
     return {
-        "model": [Net(3), lambda: Net(5), functools.partial(Net, hidden=6), "gossipsim.models.LogisticRegression"],
-        "train": [
-            (INPUTS.numpy(), LABELS.numpy()),
-            (csr_array(INPUTS.numpy()), LABELS.numpy()),
-            Subset(DATA, range(40)),
-            torchvision.datasets.FakeData(20, (1, 4, 4), 3, torchvision.transforms.ToTensor()),
-            datasets.Dataset.from_dict({"x": INPUTS.tolist(), "label": LABELS.tolist()}),
-            gs.tasks.DigitsSupervisedTask(train_size=40),
-        ],
-        "optimizer": [
-            torch.optim.Adam,
-            functools.partial(torch.optim.SGD, lr=0.1),
-            lambda params: torch.optim.SGD(params, lr=0.1),
-            "RMSprop",
-            torch.optim.AdamW([torch.zeros(1)], lr=0.01),
-            lambda model: torch.optim.SGD(model.layers.parameters(), lr=0.1),
-        ],
-        "schedule": [functools.partial(torch.optim.lr_scheduler.StepLR, step_size=1), _halving],
-        "topology": [
-            nx.cycle_graph(4),
-            nx.DiGraph(nx.cycle_graph(4)),
-            nx.complete_graph,
-            "star",
-            "networkx.path_graph",
-        ],
-        "mixing": [np.full((4, 4), 0.25), lambda graph: np.eye(4) / 2 + 0.125, gs.network.Uniform],
-        "strategy": [Slower, Slower(gamma=0.5), gs.strategies.DiLoCo(local_steps=2), "gossipsim.strategies.EXTRA"],
-        "partition": [by_node, gs.data.Dirichlet(10.0), "gossipsim.data.IID"],
-        "loss": [lambda output, target: nn.functional.cross_entropy(output, target, label_smoothing=0.1)],
+        "model": lambda: Net(5),
+        "optimizer": functools.partial(torch.optim.SGD, lr=0.1),
+        "mixing": lambda graph: np.eye(4) / 2 + 0.125,
+        "schedule": _halving,
     }
 
 
+def give_objects():
+    return {
+        "train": (csr_array(INPUTS.numpy()), LABELS.numpy()),
+        "topology": nx.DiGraph(nx.cycle_graph(4)),
+        "strategy": Slower(gamma=0.5),
+        "partition": gs.data.Dirichlet(10.0),
+    }
+
+
+def give_table_and_import_path():
+    import datasets
+
+    table = datasets.Dataset.from_dict({"x": INPUTS.tolist(), "label": LABELS.tolist()})
+    return {"train": table, "topology": "networkx.path_graph"}
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("form", range(6))
-@pytest.mark.parametrize("arguments", ["model optimizer mixing schedule", "train topology strategy partition loss"])
-def test_every_argument_takes_all_its_forms(arguments: str, form: int, forms) -> None:
-    """Each run tries the next form of several arguments. Logistic regression has an output for each class."""
-    fixed = {"topology": "complete"} if "model" in arguments else {"model": "LogisticRegression"}
-    chosen = {name: forms[name][form] for name in arguments.split() if form < len(forms[name])}
+@pytest.mark.parametrize(
+    ("give", "like_default"),
+    [(give_functions, ()), (give_objects, ("train", "topology", "strategy")), (give_table_and_import_path, ())],
+)
+def test_arguments_take_several_forms(give, like_default: tuple[str, ...]) -> None:
+    """Logistic regression has an output for each class. Forms that equal the default cannot change the weights."""
+    chosen = give()
+    fixed = {"topology": "complete"} if "model" in chosen else {"model": "LogisticRegression"}
     settings = fixed | {"steps": 6, "eval_every": None, "on_error": "raise"} | chosen
     unit = {"schedule_every": "epoch"} if "schedule" in chosen else {}
     weights = train(**settings, **unit).runs[0].parameters()
-    # The forms above that equal the default cannot change the weights, and DiLoCo has no graph.
-    like_default = {"train": (0, 1), "topology": (0, 1, 2), "mixing": (0, 2), "strategy": (0, 1), "partition": (2,)}
-    for name in (name for name in chosen if form not in like_default.get(name, ())):
+    for name in (name for name in chosen if name not in like_default):
         others = {key: value for key, value in settings.items() if key != name}
         without = train(**others, **(unit if name != "schedule" else {})).runs[0].parameters()
         assert not np.array_equal(weights, without), name

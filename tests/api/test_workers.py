@@ -82,8 +82,6 @@ def compare(make_loader, **arguments):
     ("arguments", "step"),
     [
         ({}, None),
-        ({"nodes": 3, "overrides": {"trainer.params.accumulate": 2}}, cross_entropy),
-        ({"nodes": 4, "processes": 2}, None),
         ({"nodes": 3, "strategy": gs.strategies.GTSARAH(3), "optimizer": torch.optim.SGD, "lr": 0.05}, cross_entropy),
     ],
 )

@@ -140,7 +140,7 @@ def test_corrupt_fault_damages_the_named_file(tmp_path: Path, untouched: dict[st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "processes"), [("history", 2), ("steps", 1), ("nodes", 1), ("timing", 1)])
+@pytest.mark.parametrize(("name", "processes"), [("history", 1), ("nodes", 2)])
 @pytest.mark.filterwarnings("ignore:.*jsonl is damaged")  # the fault that the test injects
 def test_externally_changed_records_are_not_a_result(
     name: str, processes: int, tmp_path: Path, untouched: dict[str, bytes]

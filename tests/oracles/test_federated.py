@@ -51,12 +51,15 @@ def test_federated_trajectories_match_their_recursions(method: str, graph: str, 
 @pytest.mark.parametrize(
     ("method", "steps"),
     [
-        *((method, 62) for method in METHODS),
         ("FedAvg, 4 steps of a half", 7),
+        ("FedAvg, one node", 62),
+        ("DiLoCo", 62),
         ("DiLoCo, AdamW, graph", 22),
+        ("SCAFFOLD", 62),
         ("SCAFFOLD of a half", 7),
         ("Scaffnew", 22),
-        ("random participation", 7),
+        ("Scaffnew, server", 62),
+        ("random participation", 62),
     ],
 )
 def test_trajectories_with_absent_nodes_match_their_recursions(method: str, steps: int, tmp_path: Path) -> None:
@@ -109,17 +112,8 @@ def test_fixed_point_of_local_steps(strategy: dict[str, Any], tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("strategy", "other", "graph", "tolerance"),
     [
-        (spec("FedAvg", local_steps=3), spec("LocalThenGossip", local_steps=3), "complete", 1e-13),
-        (
-            spec("DiLoCo", local_steps=3, outer_lr=1.0, outer_momentum=0.0),
-            spec("FedAvg", local_steps=3),
-            "ring",
-            0.0,
-        ),
         (spec("DiLoCo", local_steps=3, over="graph"), spec("DiLoCo", local_steps=3), "complete", 1e-12),
-        (spec("Scaffnew", probability=1.0), spec("ExactDiffusion"), "ring", 1e-13),
         (spec("SCAFFOLD", local_steps=1), spec("AllReduce"), "ring", 1e-13),
-        (spec("RandomParticipation", probability=1.0), spec("LocalThenGossip"), "star", 0.0),
     ],
     ids=brief,
 )

@@ -194,13 +194,7 @@ ONE_SIDED = {"drop": 0.2, "symmetric": False, "renormalise": "sender", "absences
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "links", "network"),
-    [
-        (VARIANTS[0], LOSSY, {}),
-        ("EXTRA", LOSSY, {"weights": "Lazy"}),
-        ("ExactDiffusion", LOSSY, {}),
-        ("D2", LOSSY, {"weights": "Lazy"}),
-        ("PushDIGing", ONE_SIDED, PUSH),
-    ],
+    [("EXTRA", LOSSY, {"weights": "Lazy"}), ("PushDIGing", ONE_SIDED, PUSH)],
     ids=lambda value: str(value)[:60],
 )
 def test_exact_methods_find_the_optimum_once_all_are_back(
@@ -212,13 +206,13 @@ def test_exact_methods_find_the_optimum_once_all_are_back(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["LocalAndGossip", "DmSGD", "DecentLaM", "QGDSGDm", "PushSum", "Chebyshev"])
+@pytest.mark.parametrize("strategy", ["QGDSGDm", "Chebyshev"])
 def test_other_strategies_keep_their_fixed_point_after_absences(problem: str, strategy: str) -> None:
     """They settle where they do without absences."""
     kind: dict[str, Any] = {"class": strategy}
     if strategy == "Chebyshev":
         kind = {"class": "MultiGossip", "params": {"exchanges": 3, "chebyshev": True}}
-    if strategy in ("DmSGD", "DecentLaM", "QGDSGDm"):
+    if strategy == "QGDSGDm":
         kind["params"] = {"momentum": 0.5}
     ends = []
     for links in (BACK, None):

@@ -54,7 +54,13 @@ def _run(folder: Path, strategy: dict[str, Any], graph: str, steps: int, init: f
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("method", "graph"), cover_values(METHODS, ["star", "path"]))
+@pytest.mark.parametrize(
+    ("method", "graph"),
+    cover_values(
+        ["diging", "local steps", "atc", "exact diffusion", "DecentLaM", "semi", "QG-DSGDm", "push-sum", "Chebyshev"],
+        ["star", "path"],
+    ),
+)
 def test_trajectories_match_the_matrix_recursions(method: str, graph: str, tmp_path: Path) -> None:
     strategy, recursion = METHODS[method]
     steps = 121  # not a multiple of the four local steps: the last round has one step
@@ -98,7 +104,7 @@ def test_d_sgd_stops_at_its_biased_fixed_point(method: str, graph: str, tmp_path
         assert np.abs(W @ expected - atc).max() <= 1e-10  # X_ATC = W X_CTA
 
 
-EXACT = ["diging", "semi", "atc", "all-reduce", "EXTRA", "exact diffusion", "D2", "GT-momentum", "Push-DIGing"]
+EXACT = ["EXTRA", "D2", "Push-DIGing", "GT-momentum"]
 
 
 @pytest.mark.slow

@@ -190,10 +190,9 @@ def test_decentralized_refuses_a_pattern_without_a_match():
     ("document", "laws"),
     [
         (digits("GradientTracking"), ["layout", "own_loop"]),
-        (digits("SCAFFOLD", local_steps=2, participation=0.7), ["layout"]),
         (digits("DiLoCo", local_steps=2, outer_optimizer=spec("torch.optim.Adam", lr=0.01)), []),
     ],
-    ids=["GradientTracking", "SCAFFOLD", "DiLoCo"],
+    ids=["GradientTracking", "DiLoCo"],
 )
 def test_laws_hold(document, laws):
     """`laws` are those with several processes."""

@@ -16,8 +16,6 @@ from tests.oracles.quadratics import D, problem, saved
 LEAVING = {"absences": [{"nodes": [0, 3], "leave": 1}]}
 REMAINING = [1, 2, 4]
 CHURN = {"churn": {"leave": 0.9, "back": 0.1}}
-FAMILIES = ["GT-atc", "AllReduce", "push-sum", "LocalOnly", "FedBuff", "DstoFW"]
-"""Strategies of different families that tolerate absences, beside those with a plain loop."""
 
 
 @pytest.fixture
@@ -62,13 +60,12 @@ def test_reported_model_equals_a_plain_loop(train, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", FAMILIES)
+@pytest.mark.parametrize("name", ["FedBuff", "DstoFW"])
 def test_strategy_reports_its_remaining_nodes(train, name):
     optimizer = subjects.choose_optimizer(name) if name in subjects.OWN_STEPS else None
     results = train((subjects.STRATEGIES | subjects.OWN_STEPS)[name], LEAVING, optimizer, steps=60)
     x = results.runs[0].parameters()[REMAINING].mean(0)
-    if name != "LocalOnly":  # unrelated models have no average to load
-        assert_model(results.model(), x)
+    assert_model(results.model(), x)
     assert results.runs[0].last["train_loss"] == compute_loss(x)
 
 

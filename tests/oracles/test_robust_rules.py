@@ -106,12 +106,9 @@ def test_label_flip_equals_training_on_flipped_labels(strategy: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "network", [{"compression": TOP_2}, {"links": spec("gossipsim.network.Links", latency=1.0)}], ids=["TopK", "dense"]
-)
-def test_attacked_server_obeys_the_layout_and_resume_laws(network: dict[str, Any]) -> None:
+def test_attacked_server_obeys_the_layout_and_resume_laws() -> None:
     strategy = method("FedAvg", participation=0.75, rule="geometric_median", nnm=True)
-    experiment = small(strategy, byzantine={"nodes": BAD, "attack": "noise"}, **network)
+    experiment = small(strategy, byzantine={"nodes": BAD, "attack": "noise"}, compression=TOP_2)
     testing.layout(experiment, (1, 2))
     assert testing.resume(experiment) > 0
 

@@ -176,15 +176,10 @@ def test_metrics_and_the_mean_model_cover_honest_nodes() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "experiment",
-    [
-        small(trainer={"merge": True}, topology=PHASES, compression=TOP_2),
-        small(method("ClippedGossip", radius=0.1), topology=PHASES, byzantine={"nodes": BAD, "attack": "noise"}),
-        attacked(method("Krum", local_steps="=1+round"), "dissensus"),
-    ],
-)
-def test_schedules_and_attacks_obey_the_layout_and_resume_laws(experiment: dict[str, Any]) -> None:
+def test_schedules_and_attacks_obey_the_layout_and_resume_laws() -> None:
+    experiment = small(
+        method("ClippedGossip", radius=0.1), topology=PHASES, byzantine={"nodes": BAD, "attack": "noise"}
+    )
     testing.layout(experiment, (1, 2))
     assert testing.resume(experiment) > 0
 

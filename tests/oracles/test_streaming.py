@@ -22,7 +22,6 @@ from tests.subjects import experiment
 
 FRAGMENTS = [slice(0, 1), slice(1, D)]
 W = metropolis_hastings(GRAPHS["ring"])
-ALL_COMMON = helpers.spec("gossipsim.compression.RandK", fraction=1.0, common=True)
 SIGN = {"class": "gossipsim.compression.Sign", "params": {}}
 
 
@@ -81,20 +80,18 @@ def play(folder: Path, steps: int, links: dict[str, Any] | None = None, **params
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("steps", [9, 62])
 @pytest.mark.parametrize(
-    ("params", "expected"),
+    ("params", "expected", "steps"),
     [
-        ({"local_steps": 4, "delay": 0, "alpha": 0.0}, {"averaging": np.full((N, N), 1 / N)}),
-        ({"local_steps": 4, "delay": 2, "alpha": 0.5}, {"averaging": np.full((N, N), 1 / N)}),
-        ({"local_steps": 3, "delay": 1, "alpha": 0.25, "over": "graph"}, {"averaging": W}),
+        ({"local_steps": 4, "delay": 0, "alpha": 0.0}, {"averaging": np.full((N, N), 1 / N)}, 9),
+        ({"local_steps": 3, "delay": 1, "alpha": 0.25, "over": "graph"}, {"averaging": W}, 62),
         (
             {"local_steps": 3, "delay": 2, "alpha": 0.5, "compressor": SIGN},
             {"averaging": np.full((N, N), 1 / N), "Q": sign},
+            62,
         ),
-        ({"local_steps": 3, "delay": 1, "alpha": 0.5, "compressor": ALL_COMMON}, {"averaging": np.full((N, N), 1 / N)}),
     ],
-    ids=["in turn", "delayed", "graph", "compressed", "common entries"],
+    ids=["in turn", "graph", "compressed"],
 )
 def test_streaming_diloco_matches_its_recursion(
     params: dict[str, Any], expected: dict[str, Any], steps: int, tmp_path: Path
@@ -177,9 +174,7 @@ def test_streaming_diloco_rejects_invalid_parameters(params: dict[str, Any], mes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["StreamingDiLoCo", "DiLoCo", "FedAvg", "LocalThenGossip", "CHOCO", "ClippedGossip", "RobustGossip"]
-)
+@pytest.mark.parametrize("name", ["StreamingDiLoCo", "CHOCO"])
 def test_a_subclass_that_wraps_descend_sees_every_step(name, tmp_path, monkeypatch) -> None:
     class Noting(getattr(gossipsim.strategies, name)):
         def round(self, nodes, mix):

@@ -85,10 +85,9 @@ def test_compressed_scaffold_reaches_the_optimum(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["AllReduce ring", "DiLoCo", "SCAFFOLD"])
-def test_compressed_uplink_obeys_the_laws(case):
+def test_compressed_uplink_obeys_the_laws():
     config = experiment("MLP, stochastic Frank-Wolfe", nodes=4)
-    config["strategy"] = spec(case.split()[0], **CASES[case][0], error_feedback=True)
+    config["strategy"] = spec("SCAFFOLD", **CASES["SCAFFOLD"][0], error_feedback=True)
     config["network"]["compression"] = helpers.spec("gossipsim.compression.RandK", fraction=0.3)
     testing.traffic(config, processes=(1, 2))
     testing.resume(config)

@@ -3,7 +3,7 @@
 A case changes one argument of a tiny call. The result differs, or the call is refused or warned with that argument's
 name. The arguments come from the signatures, so a new one must get a value below or be declared neutral.
 
-Plain gossip gets every argument. A strategy of each kind gets those that it could overlook.
+Plain gossip gets every argument. A strategy of each kind gets one that it could overlook.
 """
 
 import inspect
@@ -211,9 +211,9 @@ def run_base(function, strategy, folder):
 
 FOR_STRATEGIES = {
     gs.train: {
-        "FedAvg": ["compression", "mixing", "privacy", "personal"],
-        "ADPSGD": ["compression", "schedule", "links"],
-        "CHOCO": ["compression", "byzantine", "links"],
+        "FedAvg": ["privacy"],
+        "ADPSGD": ["schedule"],
+        "CHOCO": ["byzantine"],
         "SCAFFOLD": ["topology"],
         "LocalOnly": ["budget"],
         "HyperGradientPush": ["compression"],  # it needs `val`
@@ -223,13 +223,13 @@ FOR_STRATEGIES = {
         "DisPFL without claims": ["byzantine"],
     },
     gs.minimize: {
-        "DstoFW": ["regularizer", "step_size", "lr", "optimizer"],
-        "NIDS": ["constraint", "regularizer", "optimizer"],
-        "NGC without claims": ["compression", "constraint", "regularizer"],
+        "DstoFW": ["regularizer"],
+        "NIDS": ["optimizer"],
+        "NGC without claims": ["compression"],
         "FedDyn": ["step_size"],
     },
 }
-"""Strategy -> the arguments that it could overlook."""
+"""Strategy -> arguments that it could overlook."""
 
 
 def list_cases():

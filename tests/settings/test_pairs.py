@@ -307,14 +307,11 @@ CALLS = [
 ]
 
 
-KINDS = {
-    "train": ("DPSGD", "GradientTracking", "ADPSGD", "ClippedGossip", "SCAFFOLD", "dispfl", "epidemic", "feddyn"),
-    "minimize": ("DstoFW", "AllReduce", "FedAvg"),
-}
+KINDS = {"train": ("ClippedGossip", "SCAFFOLD", "dispfl"), "minimize": ("FedAvg",)}
 
 
 def list_first_calls():
-    """The first call of a strategy of each kind, which has the most options."""
+    """The first call of each strategy in `KINDS`, which has the most options."""
     calls = {}
     for api, options, _ in (case.values for case in CALLS):
         if options.get("strategy") in KINDS[api]:

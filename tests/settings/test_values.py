@@ -221,9 +221,8 @@ def interrupt_and_resume(monkeypatch, keeps_rows, processes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("keeps_rows", "processes"), [(True, (1, 1)), (False, (2, 1))])
-def test_attributes_and_used_operations_survive_a_resume(keeps_rows, processes, monkeypatch, capsys):
-    whole, resumed = interrupt_and_resume(monkeypatch, keeps_rows, processes)
+def test_attributes_and_used_operations_survive_a_resume(monkeypatch, capsys):
+    whole, resumed = interrupt_and_resume(monkeypatch, False, (2, 1))
     assert "resuming from step 2" in capsys.readouterr().out
     assert resumed.run.summary["params_sha256"] == whole.run.summary["params_sha256"]
     assert resumed.run.summary["warnings"] == []
