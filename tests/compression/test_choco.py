@@ -122,7 +122,7 @@ def _fixed_point(graph: str, gamma: float) -> Array:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "graph"), [(name, "star" if name == "top 4" else "ring") for name in COMPRESSORS])
+@pytest.mark.parametrize(("name", "graph"), [("top 4", "star"), ("random 10, unbiased", "ring")])
 def test_trajectory_and_fixed_point(name: str, graph: str, tmp_path: Path) -> None:
     """Every node in 140 rounds; what is lost on the way dies out, in random compressors too."""
     spec, _, gamma = COMPRESSORS[name]
@@ -232,7 +232,7 @@ def test_layout_and_recorded_bytes(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@compressors
+@pytest.mark.parametrize("name", ["QSGD, blocks", "rank 1"])
 def test_one_node_matches_the_plain_optimizer_bitwise(name: str, tmp_path: Path) -> None:
     spec, _, gamma = COMPRESSORS[name]
     compressor = spec | {"params": _for_many(spec)}

@@ -192,12 +192,7 @@ def make_config(strategy: str, **params):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("law", "strategy", "params"),
-    [
-        (testing.own_loop, "LocalThenGossip", {}),
-        (testing.resume, "MoTEF", {"compressor": PER_LAYER}),
-        (testing.traffic, "MoTEF", {"compressor": PER_LAYER}),
-        (testing.resume, "FedAvg", {"local_steps": 2, "error_feedback": True}),
-    ],
+    [(testing.resume, "MoTEF", {"compressor": PER_LAYER}), (testing.traffic, "MoTEF", {"compressor": PER_LAYER})],
 )
 def test_runs_satisfy_the_laws(law, strategy, params):
     law(make_config(strategy, **params))

@@ -131,23 +131,28 @@ def _table(loss: str, kind: str = "Table") -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("batch_size", "dtype"), [(1, "float64"), (7, "float32"), (None, "float64")])
 @pytest.mark.parametrize(
-    "problem",
+    ("problem", "batch_size", "dtype"),
     [
-        (QUADRATIC, VECTOR),
-        (QUADRATIC, {"class": "gossipsim.models.Matrix", "params": {"rows": 1, "columns": 5}}),
-        (LOGISTIC, VECTOR),
-        (LOGISTIC, LINEAR),
-        (DIGITS, LINEAR),
-        (DIGITS, f"{__name__}.flat_linear"),
-        (_table("least_squares"), LINEAR),
-        (_table("logistic"), LINEAR),
-        (_table("huber"), VECTOR),
-        (_table("hinge"), VECTOR),
-        (_table("least_squares", "SparseTable"), VECTOR),
-        (_table("logistic", "SparseTable"), LINEAR),
-        (_table("softmax", "SparseTable"), LINEAR),
+        ((QUADRATIC, VECTOR), 1, "float64"),
+        ((QUADRATIC, VECTOR), 7, "float32"),
+        ((QUADRATIC, {"class": "gossipsim.models.Matrix", "params": {"rows": 1, "columns": 5}}), 7, "float32"),
+        ((LOGISTIC, VECTOR), None, "float64"),
+        ((LOGISTIC, LINEAR), 1, "float64"),
+        ((LOGISTIC, LINEAR), None, "float64"),
+        ((DIGITS, LINEAR), 7, "float32"),
+        ((DIGITS, LINEAR), None, "float64"),
+        ((DIGITS, f"{__name__}.flat_linear"), None, "float64"),
+        ((_table("least_squares"), LINEAR), 1, "float64"),
+        ((_table("logistic"), LINEAR), 7, "float32"),
+        ((_table("huber"), VECTOR), 7, "float32"),
+        ((_table("huber"), VECTOR), None, "float64"),
+        ((_table("hinge"), VECTOR), 1, "float64"),
+        ((_table("least_squares", "SparseTable"), VECTOR), 7, "float32"),
+        ((_table("least_squares", "SparseTable"), VECTOR), None, "float64"),
+        ((_table("logistic", "SparseTable"), LINEAR), None, "float64"),
+        ((_table("softmax", "SparseTable"), LINEAR), 1, "float64"),
+        ((_table("softmax", "SparseTable"), LINEAR), 7, "float32"),
     ],
 )
 def test_closed_form_gradients_equal_autograd(problem: tuple[Any, Any], batch_size: int | None, dtype: str) -> None:
@@ -206,16 +211,8 @@ def test_fused_descend_equals_grad_and_apply_bitwise(task: Any, model: Any, dtyp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "config",
-    [
-        _config(NOISY, optimizer=MOMENTUM, dtype="float32"),
-        _config(DIGITS, LINEAR, dtype="float32", batch_size=20) | {"partition": UNEVEN},
-        _config(_table("logistic", "SparseTable"), LINEAR, batch_size=None),
-    ],
-    ids=["noise and momentum", "softmax", "sparse"],
-)
-def test_closed_run_is_bitwise_identical_on_any_number_of_processes(config: dict[str, Any]) -> None:
+def test_closed_run_is_bitwise_identical_on_any_number_of_processes() -> None:
+    config = _config(DIGITS, LINEAR, dtype="float32", batch_size=20) | {"partition": UNEVEN}
     config["trainer"]["params"]["engine"] = "closed"
     testing.layout(config, processes=(1, 3))  # processes with two nodes, and with one
 

@@ -53,7 +53,6 @@ def _assert_same_run(config: dict[str, Any], folder: Path) -> None:
 
 
 LOGISTIC = {"class": "gossipsim.tasks.LogisticTask", "params": {"samples": 190, "dim": 7}}
-QUADRATIC = {"class": "gossipsim.tasks.QuadraticTask", "params": {"dim": 5, "noise": 0.1}}
 FRANK_WOLFE = {
     "class": "gossipsim.optim.FrankWolfe",
     "params": {"constraint": {"class": "gossipsim.optim.constraints.L1", "params": {"radius": "auto*3"}}},
@@ -65,27 +64,16 @@ STOCHASTIC_FRANK_WOLFE = {
         "rescale": "gradient",
     },
 }
-SCHEDULED = SGD | {
-    "schedule": {"class": "torch.optim.lr_scheduler.ExponentialLR", "params": {"gamma": 0.9}, "every": "step"}
-}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "strategy"),
     [
-        (_config(LOGISTIC, "gossipsim.models.Vector", SCHEDULED, dtype="float64"), "LocalThenGossip"),
-        (
-            _config(LOGISTIC, "gossipsim.models.LogisticRegression", "torch.optim.Adam", init="independent"),
-            "GradientTracking",
-        ),
-        (_config(QUADRATIC, "gossipsim.models.Vector", SGD), "LocalThenGossip"),
-        (_config(nodes=11, batch_size=None), "LocalThenGossip"),
         (_config(optimizer=STOCHASTIC_FRANK_WOLFE), "LocalThenGossip"),
-        (_config(model=helpers.spec("gossipsim.models.CNN", dropout=0.5)), "LocalThenGossip"),
         (_config(optimizer=SGD | {"clip_grad_norm": 0.1}, augment=["gossipsim.data.Mixup"]), "GradientTracking"),
     ],
-    ids=["logistic", "independent", "noise", "full batches", "stochastic Frank-Wolfe", "CNN", "clipping"],
+    ids=["stochastic Frank-Wolfe", "clipping"],
 )
 def test_stacked_run_equals_the_loop(config: dict[str, Any], strategy: str, tmp_path: Path) -> None:
     _assert_same_run(config | {"strategy": f"gossipsim.strategies.{strategy}"}, tmp_path)

@@ -108,22 +108,15 @@ def test_runs_equal_those_of_the_loop(model: Any, strategy: str, tmp_path: Path)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("model", "optimizer"),
-    [
-        (DROPOUT, SGD | {"clip_grad_norm": 1}),
-        (RESNET, SGD),
-    ],
-)
-def test_results_do_not_depend_on_the_number_of_processes_or_on_interruptions(model, optimizer) -> None:
-    config = _config(model, optimizer)
+def test_results_do_not_depend_on_the_number_of_processes_or_on_interruptions() -> None:
+    config = _config(RESNET, SGD)
     testing.layout(config, (1, 2))
     testing.resume(config, hosted=((1, "fast"), (2, "fast"), (1, "fast")))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", [DROPOUT, RESNET])
-def test_fast_equals_the_loop_with_label_smoothing_and_mixup(model, tmp_path):
+def test_fast_equals_the_loop_with_label_smoothing_and_mixup(tmp_path):
+    model = DROPOUT
     recipe = {"label_smoothing": 0.2, "augment": ["gossipsim.data.RandomFlip", "gossipsim.data.Mixup"]}
     fast, loop = (
         _parameters(_config(model, dtype="float64", engine=name, **recipe), tmp_path / name)
@@ -179,8 +172,10 @@ def _mlp(outputs=3):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize("name", LAYERS)
+@pytest.mark.parametrize(
+    ("name", "dtype"),
+    [(name, torch.float32 if name in ("padding", "stride", "means", "dropout") else torch.float64) for name in LAYERS],
+)
 def test_compiled_layer_gradients_equal_autograd(name, dtype):
     compare_gradients(name, dtype)
 

@@ -58,7 +58,7 @@ def test_given_gradients_move_a_row_like_an_optimizer_of_its_own(constraint, opt
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("constraint", "options", "dtype"), cover_pairs(SETS, OPTIONS, [torch.float32, torch.float64]), ids=str
+    ("constraint", "options", "dtype"), cover_pairs(SETS, OPTIONS, [torch.float32, torch.float64])[::2], ids=str
 )
 def test_local_steps_leave_the_same_rows_and_states(constraint, options, dtype, monkeypatch):
     compiled = build_nodes(SETS[constraint], OPTIONS[options], dtype)

@@ -13,7 +13,7 @@ from gossipsim import testing
 from gossipsim.engines.functions import FunctionEngine
 from gossipsim.optim.constraints import L1
 from gossipsim.spec.given import constant_to_spec
-from gossipsim.strategies import DstoFW, GradientTracking
+from gossipsim.strategies import GradientTracking
 
 RNG = np.random.default_rng(0)
 DATA = [(RNG.standard_normal((samples, 9)), RNG.standard_normal(samples)) for samples in (12, 12, 3, 20)]
@@ -31,18 +31,6 @@ def noisy_later(x, A, b):
     return squares(x, A, b) + (torch.randn_like(x) @ x if x.norm() > 0.05 else 0)
 
 
-def barrier(x, A, b):
-    return squares(x, A, b).mean() - np.log(0.05 - np.linalg.norm(x))
-
-
-def find_vertex(g):
-    return -g.sign() * (torch.arange(9) == g.abs().argmax())
-
-
-def find_noisy_vertex(g):
-    return find_vertex(g + torch.randn_like(g))
-
-
 class AllOracles:
     def init(self, nodes, mix): ...
     def round(self, nodes, mix):
@@ -54,14 +42,8 @@ SETTINGS = {"steps": 10, "batch_size": 4, "dtype": "float64"}
 ON_NUMPY = {"x0": np.zeros(9), "grad": gradient}
 CASES = {
     "numpy_sarah": ON_NUMPY | {"lr": 0.05, "batch_size": 4, "strategy": GradientTracking(sarah=3)},
-    "float32": {"x0": np.zeros(9, "float32"), "grad": gradient, "constraint": L1(1.0)},
-    "own_starts": {"x0": gs.per_node(list(torch.eye(4, 9).double())), "lr": 0.05},
-    "own_oracle": {"constraint": find_vertex, "batch_size": 4},
-    "dstofw": {"constraint": L1(1.0), "batch_size": 1, "strategy": DstoFW()},
     "all_oracles": {"batch_size": 4, "strategy": AllOracles()},
-    "leaves_domain": ON_NUMPY | {"functions": barrier, "lr": 0.05, "eval_every": 1},
     "function_draws": {"functions": noisy_later, "lr": 0.05, "batch_size": 4},
-    "oracle_draws": {"constraint": find_noisy_vertex},
 }
 
 

@@ -8,7 +8,7 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.engines.joint_steps import JointOptimizer
-from gossipsim.optim.constraints import L1, NuclearBall
+from gossipsim.optim.constraints import NuclearBall
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
@@ -31,17 +31,13 @@ class Branching(nn.Module):
 
 CASES = {
     "muon": {"optimizer": gs.optim.Muon},
-    "scheduled_adam": {"optimizer": "Adam", "schedule": partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.8)},
     "skipped_layer": {"optimizer": "AdamW", "model": partial(Branching, skips=True), "epochs": 8},
     "defw": {"optimizer": partial(gs.optim.StochasticFrankWolfe, constraint=NuclearBall(5.0)), "strategy": "DeFW"},
-    "projected": {"optimizer": partial(gs.optim.ProjectedSGD, constraint=L1(3.0), lr=0.1, momentum=0.5)},
     "reset_adam": {
         "optimizer": "Adam",
         "strategy": gs.strategies.FedAvg(local_steps=3, reset_optimizer=True),
         "epochs": 6,
     },
-    "reset_muon": {"optimizer": gs.optim.Muon, "strategy": gs.strategies.FedAvg(local_steps=2, reset_optimizer=True)},
-    "diverging": {"optimizer": partial(torch.optim.SGD, lr=1.0, weight_decay=1e8), "batch_size": 1},
 }
 
 

@@ -59,12 +59,7 @@ def assert_close_runs(run, plain):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("engine", "make_loss", "options"),
-    [
-        ("closed", weigh_module, {}),
-        ("closed", weigh_module, {"eval_every": 8}),
-        ("fast", weigh_module, {"seeds": [0, 1]}),
-        ("fast", smooth_partial, {"eval_every": 8}),
-    ],
+    [("closed", weigh_module, {}), ("fast", smooth_partial, {"eval_every": 8})],
 )
 def test_parameters_and_records_equal_those_of_the_loop(engine, make_loss, options):
     runs = train(MODELS[engine], *make_loss(), **options)

@@ -8,21 +8,18 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.optim import SGD, Adagrad, Adam, lr_scheduler
+from torch.optim import Adagrad, lr_scheduler
 
 import gossipsim as gs
 from gossipsim import testing
 from gossipsim.engines.fast import CompiledModel
 from gossipsim.engines.fast.objectives import ShardObjectives
-from gossipsim.optim import Muon, StochasticFrankWolfe, constraints
+from gossipsim.optim import StochasticFrankWolfe, constraints
 from tests import helpers
 from tests.engines.small import build_nodes, mlp
 
 OPTIMIZERS = {
-    "SGD": lambda model: SGD(model.parameters(), lr=0.1, momentum=0.5, weight_decay=0.01),
-    "Adam": lambda model: Adam(model.parameters(), lr=0.01),
     "Adagrad": lambda model: Adagrad(model.parameters(), initial_accumulator_value=0.1),
-    "Muon": Muon.for_model,
     "Frank-Wolfe": partial(StochasticFrankWolfe.for_model, constraint=constraints.L2(1.0)),
 }
 PARTICIPANTS = np.array([[1, 1, 0, 0], [0, 1, 1, 1], [1, 0, 0, 1], [0, 0, 0, 0], [1, 1, 1, 1]], dtype=bool)

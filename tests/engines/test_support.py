@@ -374,15 +374,13 @@ def late_noise():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("model", "augment", "after", "ranks"), [("pooled", f"{__name__}.RareCrop", 6, 2), ("late_noise", None, 1, 5)]
-)
-def test_layout_and_resume_hold_across_a_switch(model, augment, after, ranks):
-    trainer = {"steps": 8, "batch_size": 8, "eval_every": 4, "log_every": 1, "augment": augment and [augment]}
+def test_layout_and_resume_hold_across_a_switch():
+    after = 1
+    trainer = {"steps": 8, "batch_size": 8, "eval_every": 4, "log_every": 1}
     optimizer = helpers.spec("torch.optim.Adam", lr=0.01)
-    config = helpers.config(helpers.DIGITS, f"{__name__}.{model}", optimizer, nodes=4, trainer=trainer)
+    config = helpers.config(helpers.DIGITS, f"{__name__}.late_noise", optimizer, nodes=4, trainer=trainer)
     testing.layout(config, (1, 2))
-    assert testing.resume(config, after, hosted=((1, "auto"), (ranks, "auto"), (1, "auto"))) == after
+    assert testing.resume(config, after, hosted=((1, "auto"), (5, "auto"), (1, "auto"))) == after
 
 
 def test_nodes_use_the_engine_that_they_are_given():

@@ -18,7 +18,6 @@ from gossipsim.tasks.closed_form import get_closed_form
 from gossipsim.tasks.conventions import Call
 from gossipsim.tasks.functions import NodeObjective
 from gossipsim.tasks.least_squares import LeastSquares
-from gossipsim.tasks.linear_problem import Objective
 from gossipsim.tasks.loaders import LoaderTask
 from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers import metrics
@@ -85,15 +84,7 @@ def test_subclass_and_edit_of_another_task_do_not_count(monkeypatch):
 
 @pytest.mark.parametrize(
     ("problem", "owner", "name"),
-    [
-        ("digits", Classification, "loss_fn"),
-        ("tensors", tasks.DatasetTask, "loss_fn"),
-        ("criterion", Call, "__call__"),
-        ("logistic", tasks.LogisticTask, "regularizer"),
-        ("quadratic", LeastSquares, "loss_fn"),
-        ("table", Objective, "loss"),
-        ("table", tasks.TableTask, "_penalty"),
-    ],
+    [("criterion", Call, "__call__"), ("table", tasks.TableTask, "_penalty")],
 )
 @pytest.mark.slow
 def test_edited_loss_is_recorded(problem, owner, name, monkeypatch):

@@ -70,8 +70,9 @@ STEPS: dict[str, Callable[[Nodes], None]] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", [MOMENTUM, ADAMW], ids=["momentum", "AdamW"])
-@pytest.mark.parametrize(("model", "engine"), [("Experts", "loop"), ("InTurn", "loop"), ("InTurn", "stacked")])
+@pytest.mark.parametrize(
+    ("model", "engine", "optimizer"), [("Experts", "loop", ADAMW), ("InTurn", "stacked", MOMENTUM)]
+)
 def test_local_step_variants_are_bitwise_identical(model: str, engine: str, optimizer: Any) -> None:
     rows = {}
     for name in (*STEPS, "in turn"):

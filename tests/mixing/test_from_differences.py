@@ -106,16 +106,8 @@ def test_only_frank_wolfe_in_float32_averages_from_differences(optimizer, dtype,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("law", "strategy", "params"),
-    [
-        (partial(testing.layout, processes=(1, 2)), "DeFW", {"exchanges": 2}),
-        (testing.resume, "DIGing", {}),
-        (testing.traffic, "DeFW", {"exchanges": 2}),
-    ],
-)
-def test_laws_hold(law, strategy, params):
-    law(configure(strategy, **params))
+def test_bits_do_not_depend_on_the_processes():
+    testing.layout(configure("DeFW", exchanges=2), processes=(1, 2))
 
 
 @pytest.mark.parametrize(

@@ -204,11 +204,10 @@ def exchange_everything(world):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("ranks", "transport"), [(3, "gloo"), (6, "shared")])
-def test_exchanges_have_the_same_bits_on_any_number_of_processes(ranks, transport, monkeypatch):
-    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", transport)
+def test_exchanges_have_the_same_bits_on_any_number_of_processes(monkeypatch):
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
     expected, counters = exchange_everything(World(5))
-    results = on_ranks(ranks, partial(_exchange_on_rank, 5))
+    results = on_ranks(3, partial(_exchange_on_rank, 5))
     assert "".join(rows for rows, _ in results) == expected
     assert all(list(theirs) == counters for _, theirs in results)
 

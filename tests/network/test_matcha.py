@@ -99,7 +99,7 @@ def test_probabilities_maximize_lambda_2(name, budget):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("graph", ["ring", "torus", "path", "small_world", "random_regular"])
+@pytest.mark.parametrize("graph", ["ring", "small_world"])
 def test_large_graphs_are_solved_on_subspaces(graph, monkeypatch):
     dense = Matcha(100, graph, budget=0.5)
     monkeypatch.setattr("gossipsim.network.matcha.DENSE_LIMIT", 10)

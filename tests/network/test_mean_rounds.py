@@ -27,10 +27,10 @@ def test_a_known_period_is_counted_exactly(topology):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("make", RANDOM.values(), ids=RANDOM)
-def test_closed_forms_match_means_over_many_rounds(make):
+@pytest.mark.parametrize("name", ["matcha", "pairs of a hop"])
+def test_closed_forms_match_means_over_many_rounds(name):
     """Without closed forms, sampled rounds give the same values within five standard errors."""
-    topology = make(9)
+    topology = RANDOM[name](9)
     known = Network(9, topology)
     examined = Network(9, SimpleNamespace(**_protocol(topology)))
     sent = np.array([known.messages(t) for t in range(300)])

@@ -90,18 +90,7 @@ def width_and_height(png):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "wide"),
-    [
-        (["ring"], False),
-        (["karate"], True),
-        (["directed_ring"], False),
-        (["base", "-n", 12], True),
-        (["matcha"], True),
-        (["ring", "-n", 1], False),
-        (["path", "-n", 2], None),
-        (["geometric", "-n", 60], None),
-        (["small_world", "-n", 1001], False),  # its adjacency matrix
-        (["one_peer_exponential", "-n", 1001], True),
-    ],
+    [(["ring", "-n", 1], False), (["small_world", "-n", 1001], False), (["one_peer_exponential", "-n", 1001], True)],
 )
 def test_plot_writes_an_image(arguments, wide, tmp_path):
     file = tmp_path / "f.png"

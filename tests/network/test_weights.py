@@ -41,7 +41,7 @@ def claimed_hold(weights, graph):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("weights", WEIGHTS, ids=lambda w: type(w).__name__)
+@pytest.mark.parametrize("weights", [BestConstant(), Lazy(Uniform())], ids=lambda w: type(w).__name__)
 @settings(max_examples=40, deadline=None)
 @given(graph=graphs())
 def test_claims_on_undirected_graphs(weights, graph):

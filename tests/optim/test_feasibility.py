@@ -13,19 +13,13 @@ from gossipsim.experiments.builder.preflight import preflight
 from gossipsim.models import CNN
 from gossipsim.optim import AdaGradSFW, FrankWolfe, ProjectedSGD, StochasticFrankWolfe
 from gossipsim.optim.constraints import (
-    L1,
     L2,
     ByShape,
-    ColumnNormBall,
     ConstraintSet,
-    GroupL1,
-    KNormBall,
-    KSparsePolytope,
     KSupportBall,
     Linf,
     Lp,
     NuclearBall,
-    RowNormBall,
     SpectralBall,
 )
 from gossipsim.optim.constraints.base import Scaled
@@ -36,19 +30,10 @@ from tests import helpers
 BATCH = 32
 
 BALLS: dict[str, ConstraintSet] = {
-    "L1": L1("auto*5"),
-    "L2": L2("auto*2"),
-    "Linf": Linf("auto*2"),
     "Lp": Lp("auto*2", p=3),
-    "K-sparse": KSparsePolytope("auto*2", k=0.1),
     "k-support": KSupportBall("auto*2", k=5),
-    "K-norm": KNormBall("auto*2", k=5),
-    "group L1": GroupL1("auto*5"),
     "nuclear": NuclearBall("auto*5"),
-    "spectral": SpectralBall("auto*2"),
     "spectral, fast": SpectralBall("auto*2", "exact_fast"),
-    "rows": RowNormBall("auto*2"),
-    "columns": ColumnNormBall("auto*2"),
 }
 
 

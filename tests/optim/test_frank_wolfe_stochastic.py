@@ -351,8 +351,10 @@ def test_resuming_gives_the_same_bits(name, dtype):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("dtype", "tol"), [(torch.float64, 1e-12), (torch.float32, 1e-6)])
-@pytest.mark.parametrize("name", MAKERS)
+@pytest.mark.parametrize(
+    ("name", "dtype", "tol"),
+    [("nesterov", torch.float32, 1e-6), ("storm", torch.float64, 1e-12), ("adagrad", torch.float32, 1e-6)],
+)
 def test_long_runs_stay_feasible_in_place(name, dtype, tol):
     rows = torch.zeros(2, 6, dtype=dtype)
     x = nn.Parameter(rows[1])

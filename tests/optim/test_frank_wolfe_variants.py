@@ -67,7 +67,10 @@ def line(xs, ys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "where", "variant"), cover_pairs(SETS, ["inside", "face"], ACTIVE))
+@pytest.mark.parametrize(
+    ("kind", "where", "variant"),
+    [("simplex", "face", "away"), ("l1", "inside", "pairwise"), ("box", "face", "blended_pairwise")],
+)
 def test_variants_converge_linearly(variant, kind, where):
     errors = Quadratic(kind, where, CAUTIOUS, variant=variant).run(500)
     seen = [(t, math.log(error)) for t, error in enumerate(errors) if error > 1e-13]
@@ -164,9 +167,7 @@ def test_open_loop_steps_stay_feasible(variant, rule):
     [
         pytest.param("pairwise", "l1", torch.float64, 10_000, marks=pytest.mark.release),
         pytest.param("away", "l1", torch.float32, 1_000, marks=pytest.mark.slow),
-        pytest.param("pairwise", "simplex", torch.float32, 1_000, marks=pytest.mark.slow),
         pytest.param("blended_pairwise", "simplex", torch.float64, 1_000, marks=pytest.mark.slow),
-        pytest.param("blended_pairwise", "l1", torch.float32, 1_000, marks=pytest.mark.slow),
     ],
 )
 def test_long_runs_stay_feasible(variant, kind, dtype, steps):

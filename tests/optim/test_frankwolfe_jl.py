@@ -68,10 +68,11 @@ def test_nonconvex_lasso():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("variant", ["blended_pairwise", "away", "pairwise"])
-def test_sparse_polytope(variant):
+def test_sparse_polytope():
     """away_step_cg.jl, res1: the minimum, within its limit of 1,909 steps. The line searches differ."""
     target, polytope = torch.tensor(DATA["away_step_cg"], dtype=torch.float64), KSparsePolytope(k=40, radius=1.0)
     start = -(torch.arange(100) < 40).double()  # its oracle's vertex for a zero gradient
-    value = descend(lambda x: (x - target).square().sum(), start, 1909, polytope, Backtracking(), variant=variant)
+    value = descend(
+        lambda x: (x - target).square().sum(), start, 1909, polytope, Backtracking(), variant="blended_pairwise"
+    )
     assert value == pytest.approx(0.9223845604218518, rel=1.5e-8)

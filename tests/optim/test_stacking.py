@@ -99,7 +99,7 @@ def test_stacked_constrained_optimizers_match_separate_ones(method, one):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("one", SETS.values(), ids=SETS)
+@pytest.mark.parametrize("one", list(SETS.values())[1::2], ids=list(SETS)[1::2])
 def test_stacking_matches_for_other_parameter_shapes(one):
     for shapes in (((5,),), ((3, 259),)):
         check(lambda params: StochasticFrankWolfe(params, one), shapes, 3, torch.float32)

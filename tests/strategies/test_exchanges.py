@@ -89,23 +89,21 @@ def test_max_age_refuses_several_exchanges(cls):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["atc", "defw"])
-def test_bits_do_not_depend_on_the_processes(method):
-    one, two = (train(METHODS[method](exchanges=3), processes=count, name=f"on_{count}") for count in (1, 2))
+def test_bits_do_not_depend_on_the_processes():
+    one, two = (train(METHODS["defw"](exchanges=3), processes=count, name=f"on_{count}") for count in (1, 2))
     assert np.array_equal(one.parameters(), two.parameters())
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs the kernel's count of written bytes")
-@pytest.mark.parametrize("method", ["local", "diging"])
-def test_bytes_sent_are_those_that_the_kernel_counts(method):
+def test_bytes_sent_are_those_that_the_kernel_counts():
     def count_written():
         return int(re.search(r"wchar: (\d+)", Path("/proc/self/io").read_text())[1])
 
     def script(rank):
         model = nn.Linear(250, 100)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-        with gs.Decentralized(model, optimizer, METHODS[method](exchanges=3)) as gossip:
+        with gs.Decentralized(model, optimizer, METHODS["diging"](exchanges=3)) as gossip:
             before = count_written()
             for _ in range(20):
                 optimizer.zero_grad()

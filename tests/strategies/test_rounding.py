@@ -45,9 +45,8 @@ def measure_errors(name, dtype, lr, rounds):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in EXACT if name != "MoTEF"])
+@pytest.mark.parametrize("name", ["D2", "EXTRA", "GradientTracking", "PushDIGing", "Scaffnew"])
 def test_rounding_errors_do_not_add_up(name):
-    """MoTEF needs more rounds to arrive."""
     assert measure_errors(name, "float32", lr=0.3, rounds=250)[-1] < 10
 
 

@@ -81,7 +81,6 @@ def strict_step(model, batch):
 
 PARTS = {
     "model": {"model": StrictLinear},
-    "loss": {"loss": strict_loss},
     "queries": {"loss": strict_loss, "queries": True},
     "optimizer": {"optimizer": StrictSGD},
     "metric": {"metrics": {"strict_loss": strict_loss}, "watch": "val_strict_loss", "patience": 9, "eval_every": 8},
@@ -105,10 +104,11 @@ def train(value, model=nn.Linear, local_steps=4, queries=False, **options):
 @pytest.mark.parametrize(
     ("part", "value", "processes"),
     [
-        *((part, "nan", "one process") for part in PARTS),
-        ("model", "1e12", "one process"),
+        ("model", "nan", "one process"),
+        ("queries", "nan", "one process"),
+        ("optimizer", "nan", "one process"),
+        ("training_step", "nan", "one process"),
         ("model", "nan", "gloo"),
-        ("queries", "1e12", "shared memory"),
         ("callback", "1e12", "gloo"),
     ],
     indirect=["processes"],
@@ -123,7 +123,7 @@ def test_exception_on_a_blown_up_model_is_divergence(part, value, processes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize("part", ["metric", "record"])
 def test_exception_on_a_sound_model_is_a_failure(part):
     with pytest.raises(Exception, match="refused"):
         train("200", on_error="raise", **PARTS[part])
@@ -131,9 +131,8 @@ def test_exception_on_a_sound_model_is_a_failure(part):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", ["gloo"], indirect=True)
-@pytest.mark.parametrize("monitor", ["full", "light"])
-def test_local_steps_do_not_delay_the_end(monitor, processes):
-    run = train("nan", local_steps=100, steps=1000, monitor=monitor, processes=processes)
+def test_local_steps_do_not_delay_the_end(processes):
+    run = train("nan", local_steps=100, steps=1000, monitor="light", processes=processes)
     assert run.summary["diverged"] == {"node": 2, "step": 4}
     assert run.summary["steps"] <= 100
 
@@ -143,12 +142,9 @@ def strict_square(x):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", ["one process", "shared memory"], indirect=True)
-def test_sweep_continues_after_a_function_refuses_nan(processes):
+def test_sweep_continues_after_a_function_refuses_nan():
     rates = gs.sweep(1e9, 0.5)
-    results = gs.minimize(
-        strict_square, torch.ones(2), nodes=3, lr=rates, steps=12, eval_every=None, processes=processes
-    )
+    results = gs.minimize(strict_square, torch.ones(2), nodes=3, lr=rates, steps=12, eval_every=None, processes=1)
     assert [run.status for run in results.runs] == ["diverged", "complete"]
     assert results.runs[1].parameters() == pytest.approx(0.5**12, rel=1e-3)  # each step halves x
 

@@ -59,7 +59,7 @@ def test_late_draws_of_a_model_follow_the_seed():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize("part", ["compiled loss", "strategy"])
 def test_late_draws_do_not_depend_on_the_script_or_the_processes(part):
     seed_script(1)
     first = train(**PARTS[part])

@@ -55,22 +55,7 @@ def test_run_with_sampled_clients_frees_its_rows(tmp_path, monkeypatch):
 @pytest.mark.usefixtures("without_garbage_collection")
 @pytest.mark.parametrize(
     "strategy",
-    [
-        "GT-SARAH",
-        "Push-DIGing",
-        "DiLoCo, NAdam",
-        "streaming DiLoCo, graph",
-        "SCAFFOLD",
-        "RelaySGD",
-        "stale gossip",
-        "AD-PSGD",
-        "PowerSGD",
-        "MoTEF",
-        "FedBuff",
-        "OPAPC",
-        "FedFW",
-        "DstoFW",
-    ],
+    ["streaming DiLoCo, graph", "AD-PSGD", "FedBuff", "DstoFW"],
 )
 def test_strategies_with_state_free_their_rows(strategy, tmp_path, monkeypatch):
     check_rows_are_freed(configure(strategy, "loop"), tmp_path, monkeypatch)

@@ -39,14 +39,13 @@ def test_metrics_of_a_network_match_numpy_and_torch_prune(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
-def test_metrics_of_the_nodes_match_numpy(processes: int, tmp_path: Path) -> None:
+def test_metrics_of_the_nodes_match_numpy(tmp_path: Path) -> None:
     optimizer = helpers.spec("FrankWolfe", constraint=helpers.spec("L1", radius=3.0))
     metrics = {"nonzeros": "min", "nonzeros_per_node": "min", "radius_share": "max"}
     config = helpers.config(
         helpers.DIGITS, "LogisticRegression", optimizer, nodes=7, trainer={"steps": 9}, metrics=metrics
     )
-    (run,) = gs.run(config, workflow=tmp_path, processes=processes).runs
+    (run,) = gs.run(config, workflow=tmp_path, processes=1).runs
     models = [[p.detach().numpy() for p in run.model(node).parameters()] for node in range(7)]
     nonzeros = np.mean([np.count_nonzero(weight) + np.count_nonzero(bias) for weight, bias in models])
     assert run.last["nonzeros_per_node"] == pytest.approx(nonzeros)

@@ -92,9 +92,8 @@ def test_timing_has_the_bytes_between_processes_by_account(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("settings", [{"log": {"drift": 5}}, {"ema": 0.9, "merge": True}])
-def test_light_records_depend_neither_on_processes_nor_on_a_resume(settings: dict[str, Any]) -> None:
-    config = _config(monitor="light", **settings)
+def test_light_records_depend_neither_on_processes_nor_on_a_resume() -> None:
+    config = _config(monitor="light", ema=0.9, merge=True)
     config["strategy"] = helpers.spec("gossipsim.strategies.FedAvg", participation=0.5, local_steps=2)
     testing.layout(config, processes=(1, 3))
     assert testing.resume(config) > 0

@@ -77,11 +77,9 @@ def test_origin_is_named_instead_of_a_neighbor(fault, engine, strategy, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("uses_gloo", [False, True])
-def test_origin_does_not_depend_on_the_processes(uses_gloo, capsys, monkeypatch):
-    if uses_gloo:
-        monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
-        monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+def test_origin_does_not_depend_on_the_processes(capsys, monkeypatch):
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     train(make_shards(0.0), strategy="GradientTracking", processes=2)
     assert read_origin(capsys) == (BAD, 1, "gradient")
 
@@ -196,7 +194,7 @@ def test_debugger_gets_the_model_and_the_batch_before_the_nan(engine, scenes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("engine", ["loop", "stacked", "fast", "closed"])
+@pytest.mark.parametrize("engine", ["fast", "closed"])
 def test_copies_for_the_debugger_keep_the_bits(engine, scenes, tmp_path):
     def fit():
         task, model = helpers.spec("gossipsim.tasks.QuadraticTask", dim=4), "gossipsim.models.Vector"

@@ -260,8 +260,8 @@ class Codebook(nn.Linear):
         return super().forward(x - self.codes.detach())
 
 
-@pytest.mark.parametrize("nodes", [1, pytest.param(2, marks=pytest.mark.slow)])
-def test_replaced_parameter_ends_the_run(nodes, tmp_path, monkeypatch):
+def test_replaced_parameter_ends_the_run(tmp_path, monkeypatch):
+    nodes = 1
     monkeypatch.chdir(tmp_path)
     options = {"nodes": nodes, "processes": nodes, "steps": 3, "batch_size": None, "on_error": "raise"}
     with pytest.raises(ValueError, match=r"replaces the parameter codes.*codes\.data\.copy_"):

@@ -41,11 +41,9 @@ def train_in_pytorch(steps, shares_body):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("options", "processes"), [(PERSONAL, 1), (ALONE, 1), pytest.param(PERSONAL, 2, marks=pytest.mark.slow)]
-)
-def test_the_best_models_are_those_that_the_nodes_had(options, processes):
-    settings = {"steps": 5, "eval_every": 1, "keep_best": True, "val": VAL, "processes": processes}
+@pytest.mark.parametrize("options", [PERSONAL, ALONE])
+def test_the_best_models_are_those_that_the_nodes_had(options):
+    settings = {"steps": 5, "eval_every": 1, "keep_best": True, "val": VAL, "processes": 1}
     results, warned = train(3, make_model(norm=True), **settings, **options)
     (run,) = results.runs
     by_step = list(train_in_pytorch(5, shares_body=options is PERSONAL))

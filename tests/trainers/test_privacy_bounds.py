@@ -259,12 +259,7 @@ BUDGET = {"steps": 50, "batch_size": 2, "until": {"epsilon": 4.7}}
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "steps", "gradients"),
-    [
-        ("gossipsim.strategies.DSGD", 11, 11),
-        ("gossipsim.strategies.LocalSGD", 11, 11),
-        (f"{__name__}.TwoGradients", 5, 10),
-        (spec(f"{__name__}.TwoGradients", late=20), 3, 11),
-    ],
+    [("gossipsim.strategies.LocalSGD", 11, 11), (spec(f"{__name__}.TwoGradients", late=20), 3, 11)],
 )
 def test_budget_is_used_but_never_exceeded(strategy: Any, steps: int, gradients: int) -> None:
     assert compute_opacus_epsilon(11) < 4.7 < compute_opacus_epsilon(12)

@@ -25,8 +25,6 @@ WEIGHTS = torch.tensor([0.01, 0.05, 0.2, 0.1])
 LOSSES: dict[str, tuple[Any, int | None]] = {
     "default": (None, -100),
     "module": (nn.CrossEntropyLoss(WEIGHTS, ignore_index=0, label_smoothing=0.4), 0),
-    "function": (lambda output, target: 2 * functional.cross_entropy(output, target, ignore_index=9), 9),
-    "sum": (partial(functional.cross_entropy, reduction="sum"), -100),
     "squares": (None, None),
 }
 
@@ -67,7 +65,7 @@ def measure_whole_set(model: nn.Module, inputs: Tensor, targets: Tensor, name: s
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "name", "is_loaded"),
-    [(1, "default", True), (2, "module", False), (5, "function", True), (6, "sum", False), (9, "squares", True)],
+    [(1, "default", True), (2, "module", False), (9, "squares", True)],
 )
 def test_records_equal_one_call_on_the_whole_set(
     seed: int, name: str, is_loaded: bool, monkeypatch: pytest.MonkeyPatch

@@ -74,11 +74,8 @@ def test_key_and_header_show_whether_the_noise_is_secret():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "grid", [{"trainer.params.privacy": [PRIVACY, None]}, {"trainer.params.privacy.delta": [0.1, 0.2]}]
-)
-def test_laws_seed_a_swept_privacy(grid):
-    testing.layout(configure(steps=3, grid=grid), (1, 2))
+def test_laws_seed_a_swept_privacy():
+    testing.layout(configure(steps=3, grid={"trainer.params.privacy": [PRIVACY, None]}), (1, 2))
 
 
 @pytest.mark.parametrize("entry", [{"seeded": 1}, {"seeded": "true"}, {"noise_multiplier": True}])

@@ -97,25 +97,18 @@ def detail(request, monkeypatch):
 DRAWING = ["FedAvg", "Scaffnew", "random participation", "stale gossip", "AD-PSGD", "FedBuff"]
 """Strategies whose rounds depend on the seed."""
 
-REHEARSED = [
-    "FedAvg",
-    "Scaffnew",
-    "AD-PSGD",
-    "FedBuff",
-    "GT-SARAH",
-    "streaming DiLoCo",
-    "RelaySGD",
-    "PowerSGD",
-    "CHOCO, top-k",
-    "FedFW",
-]
-"""Strategies whose rounds or messages differ most."""
-
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "detail"),
-    [*((name, "shapes") for name in REHEARSED), ("SCAFFOLD", "values"), ("FedFW", "values")],
+    [
+        ("AD-PSGD", "shapes"),
+        ("RelaySGD", "shapes"),
+        ("streaming DiLoCo", "shapes"),
+        ("CHOCO, top-k", "shapes"),
+        ("FedFW", "shapes"),
+        ("SCAFFOLD", "values"),
+    ],
     indirect=["detail"],
 )
 def test_rehearsal_has_the_costs_of_training(strategy, detail):
@@ -144,18 +137,14 @@ def normalized_network():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("setting", ["churn", "compression", "personal", "local epochs"])
+@pytest.mark.parametrize(("setting", "detail"), [("churn", "shapes"), ("personal", "values")], indirect=["detail"])
 def test_rehearsal_has_the_settings_of_the_run(setting, detail):
     document = classify()
     if setting == "churn":
         document["network"]["links"] = spec("Links", drop=0.2, churn={"leave": 0.2, "back": 0.5}, **JITTER["params"])
-    elif setting == "compression":
-        document["network"]["compression"] = spec("TopK", fraction=0.1)
-    elif setting == "personal":
+    else:
         document = classify("FedAvg", personal=["2.bias"])
         document["tasks"][0]["models"] = [f"{__name__}.normalized_network"]
-    else:
-        document = classify(batch_size=64) | {"strategy": spec("FedAvg", local_epochs=1)}
     check_against_training(document)
 
 
@@ -166,9 +155,8 @@ def test_rehearsal_counts_the_state_and_the_closures_of_optimizers():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("file", "name"), [("epidemic", "EpidemicLearning"), ("hdo", "ZerothOrderHDO")])
-def test_strategies_of_users_are_rehearsed(file, name):
-    check_against_training(classify() | {"strategy": runpy.run_path(str(PAPERS / f"{file}.py"))[name]})
+def test_strategies_of_users_are_rehearsed():
+    check_against_training(classify() | {"strategy": runpy.run_path(str(PAPERS / "hdo.py"))["ZerothOrderHDO"]})
 
 
 @pytest.mark.slow

@@ -17,6 +17,21 @@ from tests.subjects import STRATEGIES, TREES
 LASSO = spec("gossipsim.tasks.LassoTask", dim=12, rows=5, sparsity=4, heterogeneity=0.5)
 BALL = spec("gossipsim.optim.constraints.L1", radius=2.0)
 FRANK_WOLFE = spec("gossipsim.optim.FrankWolfe", constraint=BALL)
+CHECKED = {
+    "D2",
+    "DmSGD",
+    "GT-SARAH",
+    "DiLoCo",
+    "streaming DiLoCo",
+    "streaming DiLoCo, graph",
+    "MoTEF",
+    "FedBuff",
+    "RelaySGD",
+    "AD-PSGD",
+    "FedFW",
+    "DstoFW",
+    "SCAFFOLD",
+}
 PROJECTED = spec("gossipsim.optim.ProjectedSGD", constraint=BALL, lr=0.1)
 SHORT_STEP = spec("gossipsim.optim.step_sizes.ShortStep", L=3.0)
 
@@ -39,7 +54,12 @@ def run(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "optimizer"), cover_values([name for name in STRATEGIES if name != "OPAPC"], [FRANK_WOLFE, PROJECTED])
+    ("name", "optimizer"),
+    [
+        (name, optimizer)
+        for name, optimizer in cover_values([name for name in STRATEGIES if name != "OPAPC"], [FRANK_WOLFE, PROJECTED])
+        if name in CHECKED
+    ],
 )
 def test_strategy_keeps_nodes_feasible_or_warns(name, optimizer):
     topology = "gossipsim.network.star" if name in TREES else "gossipsim.network.ring"

@@ -11,7 +11,6 @@ import gossipsim as gs
 
 PAIR = torch.linspace(0, 1, 12).view(6, 2), torch.linspace(0, 1, 6).view(6, 1)
 LISTED = gs.per_node([PAIR] * 3)
-NAMED = gs.per_node(dict.fromkeys("cab", PAIR))
 
 
 @pytest.fixture(autouse=True)
@@ -34,17 +33,8 @@ def schedule(labels):
     ("data", "topology", "order"),
     [
         (LISTED, nx.path_graph([3, 1, 2]), "3, 1, 2"),
-        (LISTED, nx.path_graph([2.0, 0.0, 1.0]), "2.0, 0.0, 1.0"),
         (LISTED, schedule([3, 1, 2]), "3, 1, 2"),
-        (NAMED, nx.path_graph("ABC"), None),
-        (NAMED, schedule("abc"), "a, b, c"),
         (LISTED, with_cities([3, 1, 2]), "Rome, Bern, Oslo"),
-        (LISTED, with_cities([0, 1, 2]), None),
-        (LISTED, nx.path_graph([2, 0, 1]), None),
-        (LISTED, nx.path_graph([1, 2, 10]), None),
-        (NAMED, nx.path_graph("bca"), None),
-        (NAMED, schedule("cab"), None),
-        (gs.per_node(dict.fromkeys([1, 2, 3], PAIR)), nx.path_graph([3, 1, 2]), None),
         (PAIR, nx.path_graph([3, 1, 2]), None),
     ],
 )

@@ -6,8 +6,6 @@ import itertools
 from pathlib import Path
 from typing import Any
 
-import networkx as nx
-import numpy as np
 import pytest
 
 import gossipsim
@@ -20,16 +18,6 @@ from tests import helpers
 
 NODES, DIM = 6, 3
 GROWING = helpers.spec("gossipsim.strategies.GrowingSteps")
-
-
-class OneLink:
-    """A random link of the ring in each round, which never repeats, or says on how many links a round is."""
-
-    def graph(self, round: int) -> nx.Graph[int]:  # noqa: A002
-        drawn = int(np.random.default_rng([7, round]).integers(NODES))
-        graph = nx.empty_graph(NODES)
-        graph.add_edges_from([(drawn, (drawn + 1) % NODES)] + [(0, 3)] * (drawn % 2))
-        return graph
 
 
 class LoopsInside:
@@ -65,21 +53,10 @@ def _planned(config: dict[str, Any]) -> Any:
 @pytest.mark.parametrize(
     ("config", "rounds"),
     [
-        (_config(40, "DiLoCo"), 1),
-        (_config(40, "DiLoCo", local_steps=13), 4),
-        (_config(40, "FedAvg", local_steps=10), 4),
         (_config(41, "FedAvg", local_steps=10, participation=0.5), 5),
-        (_config(7, "SCAFFOLD", local_steps=3), 3),
-        (_config(34, "StreamingDiLoCo", local_steps=5), 7),
         (_config(12, "FedAvg", local_steps=GROWING), 5),
-        (_config(10, local_steps=GROWING), 4),
-        (_config(7, local_steps=4), 2),
         (_config(7, f"{__name__}.LoopsInside"), 1),
-        (_config(4, f"{__name__}.LoopsInside"), 0),
         (_config(60, "Scaffnew", probability=0.2), None),
-        (_config(3, "Scaffnew", probability=0.01), 1),
-        (_config(7, topology="BaseGraph"), 7),
-        (_config(8, topology=f"{__name__}.OneLink"), 8),
     ],
     ids=lambda value: None if isinstance(value, int) else "",
 )

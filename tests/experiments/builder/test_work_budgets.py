@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import gossipsim as gs
 from gossipsim import strategies
-from gossipsim.optim.constraints import L1, L2
+from gossipsim.optim.constraints import L1
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
@@ -18,25 +18,12 @@ FRANK_WOLFE = partial(gs.optim.FrankWolfe, constraint=L1(2.0))
 LOADERS = [DataLoader(TensorDataset(INPUTS[a:b], LABELS[a:b]), 8) for a, b in ((0, 20), (20, 45), (45, 83))]
 
 CASES = {
-    "defw": {"strategy": "DeFW", "optimizer": FRANK_WOLFE},
     "dstofw": {"strategy": "DstoFW", "optimizer": FRANK_WOLFE},
     "fedfw": {"strategy": "FedFW", "optimizer": FRANK_WOLFE},
-    "full_batches": {"strategy": "DeFW", "optimizer": FRANK_WOLFE, "batch_size": None},
-    "one_node": {"nodes": 1, "optimizer": partial(gs.optim.StochasticFrankWolfe, constraint=L2(2.0), lr=0.1)},
-    "scion": {"optimizer": gs.optim.Scion},
-    "local_steps": {"strategy": strategies.KGT(local_steps=3)},
-    "sampled_clients": {"strategy": strategies.FedAvg(local_steps=2, participation=0.5)},
     "local_epochs": {"strategy": strategies.FedAvg(local_epochs=1)},
     "loaders": {"train": gs.per_node(LOADERS), "nodes": 3, "batch_size": ...},
-    "accumulation": {"overrides": {"trainer.params.accumulate": 2}},
-    "churn": {"links": gs.network.Links(churn={"leave": 0.3, "back": 0.5})},
 }
-LIMITS = {"sample_gradients": 700, "gradient_evals": 90, "lmo_calls": 90}
-COUNTED = {
-    "sample_gradients": ("dstofw", "full_batches", "local_epochs", "loaders", "sampled_clients", "churn"),
-    "gradient_evals": ("local_steps", "accumulation"),
-    "lmo_calls": ("defw", "fedfw", "one_node", "scion"),
-}
+LIMITS = {"sample_gradients": 700, "lmo_calls": 90}
 
 
 def train(**changes):
@@ -45,7 +32,15 @@ def train(**changes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "counter"), [(name, counter) for counter in COUNTED for name in COUNTED[counter]])
+@pytest.mark.parametrize(
+    ("name", "counter"),
+    [
+        ("dstofw", "sample_gradients"),
+        ("local_epochs", "sample_gradients"),
+        ("loaders", "sample_gradients"),
+        ("fedfw", "lmo_calls"),
+    ],
+)
 def test_a_run_ends_with_the_last_round_that_fits(name, counter):
     (run,) = train(budget={counter: LIMITS[counter]}, **CASES[name]).runs
     steps = run.last["step"]

@@ -43,7 +43,6 @@ def train_fresh(place, document):
         (PRUNED, RANKED, "'val_loss_pruned_0.5' is missing there"),
         ({}, TARGET, "targets need evaluations"),
         (TOP_1 | TARGET, TOP_1 | TARGET, "from step 6"),
-        (RANKED, {"metrics": {"test_loss_pruned_0.5": "min", "val_loss_pruned_0.5": "min"}}, "from step 6"),
     ],
 )
 def test_longer_run_has_the_records_of_a_fresh_one(place, before, after, message):

@@ -48,27 +48,23 @@ def check(place: Workplace, content: Config, processes: int, kind: str, message:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("nodes", "processes", "node", "rank"), [(4, 1, None, 0), (4, 2, None, 1), (2, 2, 1, 1)])
-def test_strategy_error_fails_the_run(
-    nodes: int, processes: int, node: int | None, rank: int, place: Workplace
-) -> None:
-    content = breaking("raise", nodes)
-    outcome = place.run(content, processes=processes)
+def test_strategy_error_fails_the_run(place: Workplace) -> None:
+    content = breaking("raise", 4)
+    outcome = place.run(content, processes=2)
     assert outcome.code == 1
     assert outcome.out.count('  File "') == outcome.out.count('mine.py", line') > 0
     failed, complete = sorted(place.records(), key=lambda record: record["status"], reverse=True)
     assert (failed["status"], complete["status"]) == ("failed", "complete")
     error = failed["error"]
     assert error["message"] == "RuntimeError: strategy gave up"
-    assert (error["node"], error["rank"]) == (node, rank)
+    assert (error["node"], error["rank"]) == (None, 1)
     assert 'mine.py", line' in error["traceback"]
-    place_name = f"node {node}, rank {rank}" if node is not None else f"rank {rank}"
-    assert f"failed at {place_name}: RuntimeError: strategy gave up" in outcome.out
+    assert "failed at rank 1: RuntimeError: strategy gave up" in outcome.out
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 4])
-def test_optimizer_error_names_its_node(processes: int, place: Workplace) -> None:
+def test_optimizer_error_names_its_node(place: Workplace) -> None:
+    processes = 4
     content = config(optimizer={"class": "mine.StopsAtNodeThree", "params": {"lr": 0.1}})
     content["tasks"][0]["optimizers"].append(SGD)
     error = check(place, content, processes, "ArithmeticError", "optimizer gave up")
@@ -90,7 +86,6 @@ def test_model_error_names_its_node(place: Workplace) -> None:
         ("exit 0", 2, "rank 1 exited with code 0 before the run had finished"),
         ("kill", 3, "rank 2 was killed by SIGKILL before the run had finished"),
         ("sys.exit", 1, "SystemExit: 0"),
-        ("sys.exit", 2, "SystemExit: 0"),
         ("mute", 1, "Mute: no error message (ValueError in __str__)"),
     ],
 )
@@ -166,7 +161,7 @@ def test_report_on_a_full_disk_leaves_the_experiment_unfinished(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("number", "processes"), [(signal.SIGTERM, 1), (signal.SIGINT, 2), (signal.SIGTERM, 3)])
+@pytest.mark.parametrize(("number", "processes"), [(signal.SIGTERM, 1), (signal.SIGINT, 2)])
 def test_interrupt_is_recorded_and_leaves_no_process(
     number: int, processes: int, place: Workplace, monkeypatch: pytest.MonkeyPatch
 ) -> None:

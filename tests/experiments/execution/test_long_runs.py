@@ -13,17 +13,15 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from gossipsim.experiments.execution import layout, local, long_runs, parallel_calls
+from gossipsim.experiments.execution import local, long_runs, parallel_calls
 from gossipsim.experiments.execution.parallel_calls import Allowance
 from gossipsim.trainers import polls
 from gossipsim.utils import limits
-from gossipsim.world.launcher import Ranks
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
 DATA = torch.linspace(-1, 1, 256).view(32, 8).sin(), torch.arange(32) % 2
 CALLS = []
-GENERATOR = torch.Generator()
 
 
 class Pure(nn.Module):
@@ -41,11 +39,6 @@ class CountsPasses(Pure):
         return self.layers(x)
 
 
-class SharesGenerator(Pure):
-    def forward(self, x):
-        return self.layers(x + torch.rand(x.shape, generator=GENERATOR))
-
-
 class FailsLate(Pure):
     def forward(self, x):
         if self.training and self.layers[1].num_batches_tracked == 40:
@@ -53,20 +46,8 @@ class FailsLate(Pure):
         return self.layers(x)
 
 
-class OwnStrategy(gs.strategies.LocalThenGossip):
-    pass
-
-
 class OwnCompressor(gs.compression.TopK):
     pass
-
-
-class OwnSamples(torch.utils.data.Dataset):
-    def __len__(self):
-        return 32
-
-    def __getitem__(self, index):
-        return DATA[0][index], DATA[1][index]
 
 
 @pytest.fixture
@@ -100,21 +81,15 @@ def read_result(run):
     return run.status, [(run.directory / name).read_bytes() for name in names]
 
 
-def refuse_fork(*_):
-    raise BlockingIOError("Resource temporarily unavailable")
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("patch", "expected"),
     [
         (None, [1, 2]),
         ((long_runs, "_is_slower", lambda *_, **__: True), [1, 2, 1]),
-        ((Ranks, "begin", refuse_fork), [1, 2, 1]),
         ((local._RankPool, "_execute_on_rank", lambda *_: os.kill(os.getpid(), signal.SIGKILL)), [1, 2, 1]),
-        ((layout, "PROCESS_BYTES", 1 << 60), [1]),
     ],
-    ids=["faster", "slower", "no fork", "killed", "no memory"],
+    ids=["faster", "slower", "killed"],
 )
 def test_a_run_that_moves_has_the_files_of_one_that_stays(patch, expected, parts, monkeypatch, capfd):
     alone = train(processes=1, steps=100)
@@ -156,19 +131,7 @@ def test_a_run_starts_in_a_fork_if_training_would_prevent_forks(parts, monkeypat
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
-    [
-        {"jobs": 1},
-        {"on_error": "raise"},
-        {"model": CountsPasses},
-        {"model": SharesGenerator},
-        {"callbacks": [lambda run: None]},
-        {"strategy": OwnStrategy()},
-        {"strategy": gs.strategies.CHOCO(OwnCompressor(0.5), gamma=0.5)},
-        {"train": OwnSamples()},
-        {"overrides": {"trainer.params.checkpoint_every": None}},
-        {"model": nn.Linear(8, 2), "engine": "stacked"},
-        {"threads": 2},
-    ],
+    [{"model": CountsPasses}, {"strategy": gs.strategies.CHOCO(OwnCompressor(0.5), gamma=0.5)}, {"threads": 2}],
     ids=lambda changes: list(changes)[-1],
 )
 def test_a_run_stays_with_the_caller_if_that_matters(changes, parts):

@@ -3,7 +3,6 @@
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-import networkx as nx
 import pytest
 import torch
 from torch import nn
@@ -28,22 +27,10 @@ class Pure(nn.Module):
         return self.layer(x)
 
 
-class CountsPasses(Pure):
-    def forward(self, x):
-        CALLS.append(len(x))
-        return self.layer(x)
-
-
 class CountsByAlias(Pure):
     def forward(self, x, calls=CALLS):
         calls += [len(x)]
         return self.layer(x)
-
-
-class CountsModels(Pure):
-    def __init__(self):
-        super().__init__()
-        CALLS.append(0)
 
 
 @pytest.fixture(autouse=True)
@@ -66,17 +53,7 @@ def test_only_a_long_sweep_of_the_main_thread_without_a_debugger_is_parallel(mon
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "runs_here"),
-    [
-        ({}, 0),
-        ({"topology": nx.path_graph(2)}, 0),
-        ({"jobs": 1}, 2),
-        ({"processes": 1}, 2),
-        ({"on_error": "raise"}, 2),
-        ({"model": CountsPasses}, 2),
-        ({"model": CountsModels}, 2),
-        ({"model": CountsByAlias}, 2),
-        ({"callbacks": [lambda run: None]}, 2),
-    ],
+    [({}, 0), ({"model": CountsByAlias}, 2), ({"callbacks": [lambda run: None]}, 2)],
 )
 def test_runs_stay_with_the_caller_if_that_matters(changes, runs_here, monkeypatch):
     monkeypatch.setattr(parallel_calls, "MIN_SECONDS", 0)

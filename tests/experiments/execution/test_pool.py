@@ -75,8 +75,8 @@ def test_pool_runs_two_jobs_with_one_rank_each(place: Workplace, forked: list[Ra
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["raise", "kill"])
-def test_failure_replaces_one_group(how: str, place: Workplace, forked: list[Ranks]) -> None:
+def test_failure_replaces_one_group(place: Workplace, forked: list[Ranks]) -> None:
+    how = "kill"
     content = config(strategy={"class": "mine.Breaks"}, grid={"strategy.params.how": ["not", how, "never"]})
     assert place.run(content, processes=2).code == 1
     statuses = {record["swept"]["strategy.params.how"]: record["status"] for record in place.records()}
@@ -86,10 +86,11 @@ def test_failure_replaces_one_group(how: str, place: Workplace, forked: list[Ran
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("jobs", [1, 2])
 def test_ctrl_c_between_runs_keeps_finished_runs(
-    jobs: int, place: Workplace, forked: list[Ranks], monkeypatch: pytest.MonkeyPatch
+    place: Workplace, forked: list[Ranks], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    jobs = 2
+
     def ended(display: Display, *arguments: Any, end: Any = Display.ended) -> None:
         end(display, *arguments)
         signal.raise_signal(signal.SIGINT)

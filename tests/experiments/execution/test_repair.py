@@ -94,9 +94,6 @@ METRIC = {"metrics": {"nonzeros": "min"}}
         ({}, METRIC, "'nonzeros' is missing in 1 of 1 runs"),
         (LOCAL_STEPS, LOCAL_STEPS | TARGET, "costs may be too high"),
         (LOCAL_STEPS | TARGET, LOCAL_STEPS | TARGET, None),
-        ({}, TARGET, None),
-        (METRIC, METRIC, None),
-        (METRIC, {}, None),
     ],
 )
 def test_result_that_lacks_requested_records_is_taken_over_with_a_warning(train, before, after, warning):

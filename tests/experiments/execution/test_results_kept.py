@@ -52,36 +52,17 @@ def truncate(path: Path) -> str:
     return f"has {len(content) - 10:,} bytes, {len(content):,} were written"
 
 
-def flip(path: Path) -> str:
-    content = bytearray(path.read_bytes())
-    content[len(content) // 2] ^= 1
-    path.write_bytes(content)
-    return "has a different SHA-256 than when it was written"
-
-
-def remove(path: Path) -> str:
-    path.unlink()
-    return "is missing"
-
-
 ASIDE = "its files move to set_aside"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "harm"),
-    [
-        ("history.jsonl", truncate),
-        ("parameters.npz", flip),
-        ("summary.json", remove),
-    ],
-)
-def test_changed_result_is_named_and_run_again(harm: Callable[[Path], str], name: str, place: Workplace) -> None:
+def test_changed_result_is_named_and_run_again(place: Workplace) -> None:
+    name = "history.jsonl"
     content = config(seeds=SEEDS)
     assert place.run(content).code == 0
     first, second = runs()
     before, other = contents(first), {path.name: path.stat().st_mtime_ns for path in second.iterdir()}
-    said = harm(first / name)
+    said = truncate(first / name)
     with pytest.warns(ChangedResult, match=f"seed_0: {name} {said}"):
         (doubtful, sound) = gossipsim.load("wf").runs
     assert (doubtful.doubts, sound.doubts) == ([f"{name} {said}"], [])

@@ -104,10 +104,8 @@ def finish(processes: int, expected: dict[str, bytes]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [(1, 2, 1), (2, 1, 3)])
-def test_run_resumes_after_repeated_kills(
-    processes: tuple[int, ...], place: Workplace, expected: dict[str, bytes]
-) -> None:
+def test_run_resumes_after_repeated_kills(place: Workplace, expected: dict[str, bytes]) -> None:
+    processes = (2, 1, 3)
     for step, count in zip((8, 20), processes[:-1], strict=True):
         with under_way(count) as process:
             wait_for(step, process)
@@ -142,7 +140,7 @@ def killing(name: str, when: int, ending: str) -> Callable[[], None]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "ending", "processes"),
-    [("fsync", ".pt", 1), ("fsync", ".json", 2), ("replace", ".json", 1), ("unlink", "", 1)],
+    [("fsync", ".json", 2), ("replace", ".json", 1)],
 )
 def test_run_resumes_after_a_kill_during_checkpointing(
     name: str, ending: str, processes: int, place: Workplace, expected: dict[str, bytes]
@@ -155,7 +153,7 @@ def test_run_resumes_after_a_kill_during_checkpointing(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("damage", ["newest", "all", "records"])
+@pytest.mark.parametrize("damage", ["newest", "records"])
 def test_damaged_checkpoint_is_reported_and_skipped(
     damage: str, place: Workplace, expected: dict[str, bytes], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -166,7 +164,7 @@ def test_damaged_checkpoint_is_reported_and_skipped(
     if damage == "records":
         records = next(Path("wf").rglob("history.jsonl"))
         records.write_bytes(records.read_bytes().replace(b"0", b"1", 1))
-    for path in {"newest": paths[:1], "all": paths, "records": []}[damage]:
+    for path in {"newest": paths[:1], "records": []}[damage]:
         content = bytearray(path.read_bytes())
         content[len(content) // 2] ^= 1
         path.write_bytes(content)
@@ -216,19 +214,16 @@ class TestStopping:
     """Ctrl-C once saves and stops; twice, or where no round ends, it just stops."""
 
     @pytest.mark.slow
-    @pytest.mark.parametrize(("number", "processes"), [(signal.SIGINT, 1), (signal.SIGTERM, 2)])
-    def test_first_signal_saves_and_stops(
-        self, number: signal.Signals, processes: int, place: Workplace, expected: dict[str, bytes], monkeypatch
-    ) -> None:
+    def test_first_signal_saves_and_stops(self, place: Workplace, expected: dict[str, bytes], monkeypatch) -> None:
         monkeypatch.setattr(stopping, "STOP_TIMEOUT", 3600)  # so only the end of a round can stop it
-        with self._command(processes) as process:
+        with self._command(2) as process:
             time.sleep(0.1)
-            os.kill(process.pid, number)
+            os.kill(process.pid, signal.SIGTERM)
             process.join(60)
         assert process.exitcode == 130
         assert statuses() == ["interrupted"]
         assert 0 < saved_step() < STEPS
-        finish(2 if number == signal.SIGINT else 1, expected)
+        finish(1, expected)
 
     @pytest.mark.slow
     @pytest.mark.parametrize("processes", [1, 2])

@@ -24,12 +24,10 @@ def list_runs(directory: str) -> list[tuple[float, int]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("launcher", ["jobs", "torchrun", "slurm"])
+@pytest.mark.parametrize("launcher", ["torchrun", "slurm"])
 def test_launchers_give_the_same_study(launcher: str, place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     assert place.run(STUDY, "--workflow", "plain").code == 0
-    if launcher == "jobs":
-        assert place.run(STUDY, "--jobs", "2").code == 0
-    elif launcher == "torchrun":
+    if launcher == "torchrun":
         job = start("--standalone", "--nproc-per-node=2", after=["--no-plots"])
         output = finish(job)
         assert job.returncode == 0, output

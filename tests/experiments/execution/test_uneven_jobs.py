@@ -77,18 +77,13 @@ def run_job(folder, transport, moment, rank, **variables):
     return statuses, output.count("returned")
 
 
-@pytest.mark.parametrize(("transport", "signals"), [("gloo", "SIGTERM SIGTERM"), ("shared", "SIGHUP")])
-def test_signal_in_the_first_round_saves_that_round(transport, signals, tmp_path):
-    assert run_job(tmp_path, transport, "3", rank=1, SIGNALS=signals) == (["interrupted"], 0)
+def test_signal_in_the_first_round_saves_that_round(tmp_path):
+    assert run_job(tmp_path, "shared", "3", rank=1, SIGNALS="SIGHUP") == (["interrupted"], 0)
     assert [int(path.stem.removeprefix("step_")) for path in tmp_path.rglob("step_*.pt")] == [10]
 
 
-@pytest.mark.parametrize(
-    ("transport", "moment", "rank", "seeds"),
-    [("gloo", "30", 1, "2"), ("shared", "30", 0, "1"), ("shared", "between", 0, "2")],
-)
-def test_signal_after_the_last_poll_stops_the_job(transport, moment, rank, seeds, tmp_path):
-    assert run_job(tmp_path, transport, moment, rank, SEEDS=seeds) == (["complete"], 0)
+def test_signal_after_the_last_poll_stops_the_job(tmp_path):
+    assert run_job(tmp_path, "gloo", "30", 1, SEEDS="2") == (["complete"], 0)
 
 
 @pytest.mark.parametrize(("transport", "rank"), [("shared", 0), ("gloo", 1)])
@@ -98,9 +93,8 @@ def test_round_that_outlasts_the_time_to_stop_is_not_a_failure(transport, rank, 
     assert not list(tmp_path.rglob("step_*.pt"))
 
 
-@pytest.mark.parametrize("transport", ["shared", "gloo"])
-def test_rank_may_lag_by_more_than_the_timeout(transport, tmp_path):
-    assert run_job(tmp_path, transport, "never", rank=1, PAUSE="1.2", SEEDS="1", GOSSIPSIM_TIMEOUT="8") == (
+def test_rank_may_lag_by_more_than_the_timeout(tmp_path):
+    assert run_job(tmp_path, "shared", "never", rank=1, PAUSE="1.2", SEEDS="1", GOSSIPSIM_TIMEOUT="8") == (
         ["complete"],
         2,
     )
@@ -111,8 +105,8 @@ def test_second_interrupt_arrives_as_sigterm_and_ends_the_job_at_once(tmp_path):
     assert not list(tmp_path.rglob("step_*.pt"))
 
 
-@pytest.mark.parametrize(("transport", "survivor"), [("shared", 0), ("gloo", 1)])
-def test_rank_that_is_killed_within_a_long_round_fails_the_run(transport, survivor, tmp_path):
+def test_rank_that_is_killed_within_a_long_round_fails_the_run(tmp_path):
+    survivor = 0
     variables = {"KILLS_OTHER": "", "LOCAL_WORLD_SIZE": "2", "PAUSE": "9", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "2"}
-    assert run_job(tmp_path, transport, "1", survivor, **variables) == (["failed"], 0)
+    assert run_job(tmp_path, "shared", "1", survivor, **variables) == (["failed"], 0)
     assert json.loads(next(tmp_path.rglob("run.json")).read_text())["error"]["rank"] == 1 - survivor

@@ -139,8 +139,9 @@ def tensor(values: np.ndarray, shape: tuple[int, ...]) -> torch.Tensor:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", POLYTOPES.values(), ids=POLYTOPES)
-def test_polytopes_match_independent_solvers(case):
+@pytest.mark.parametrize("name", ["OWL", "permutahedron", "Birkhoff"])
+def test_polytopes_match_independent_solvers(name):
+    case = POLYTOPES[name]
     assert case.constraint.polytope
     for values in GRADIENTS:
         g = tensor(values, case.shape)

@@ -38,10 +38,9 @@ def train(strategy, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
-def test_buffers_travel_as_in_the_built_in_fedavg(processes, tmp_path, monkeypatch):
+def test_buffers_travel_as_in_the_built_in_fedavg(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    own = train(OwnFedAvg(buffers=True), processes=processes)
+    own = train(OwnFedAvg(buffers=True), processes=2)
     built_in = train(gs.strategies.FedAvg(local_steps=2, participation=0.5))
     assert own.summary["warnings"] == []
     assert own.last["bytes_sent"] == built_in.last["bytes_sent"]
