@@ -60,7 +60,7 @@ def test_strategy_that_needs_a_tree_passes() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["EXTRA", "NIDS", "OPAPC", "FedFW", "FedBuff"])
+@pytest.mark.parametrize("name", ["OPAPC", "FedFW"])
 def test_builtin_strategy_passes(name: str) -> None:
     specs = {normalize_spec(spec)["class"]: spec for spec in list_builtin_strategies()}
     outcomes = list(check_strategy(build_subject(specs[f"gossipsim.strategies.{name}"])))

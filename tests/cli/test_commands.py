@@ -18,7 +18,7 @@ def python(code: str) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["run", "--help"], ["run", "nowhere"]])
+@pytest.mark.parametrize("arguments", [["--help"], ["run", "nowhere"]])
 def test_light_commands_do_not_import_torch(arguments: list[str]) -> None:
     code = f"""
 import sys

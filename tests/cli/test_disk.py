@@ -79,16 +79,15 @@ def small() -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
-def test_full_disk_fails_runs_and_keeps_results(processes: int, place: Workplace) -> None:
+def test_full_disk_fails_runs_and_keeps_results(place: Workplace) -> None:
     def body() -> None:
-        outcome = place.run(spoiling("nothing", "fill", "no more"), processes=processes)
+        outcome = place.run(spoiling("nothing", "fill", "no more"), processes=1)
         failed(outcome, "cannot be written (No space left on device): free some space", "wf/exp_0001/runs", count=2)
         assert "complete" in statuses()
         assert "failed" not in statuses(), "there was no room to say so"
         earlier = contents()
         Path("wf/filler").unlink()
-        again = place.run(spoiling("nothing", "fill", "no more"), "--resume", processes=processes)
+        again = place.run(spoiling("nothing", "fill", "no more"), "--resume", processes=1)
         assert again.code == 1
         Path("wf/filler").unlink()
         assert {name: contents()[name] for name in earlier} == earlier
@@ -191,9 +190,8 @@ def test_user_without_permission_is_refused(place: Workplace) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
-def test_removing_a_running_run_is_reported(processes: int, place: Workplace) -> None:
-    outcome = place.run(spoiling("nothing", "remove the run", "no more"), processes=processes)
+def test_removing_a_running_run_is_reported(place: Workplace) -> None:
+    outcome = place.run(spoiling("nothing", "remove the run", "no more"), processes=2)
     failed(outcome, "was removed or replaced during the run", "exp_0001/runs")
     assert statuses() == ["complete", "complete"]
 

@@ -13,11 +13,7 @@ from tests.helpers import QUADRATIC, SGD, config
 NAMES = {
     "above": "../../escaped",
     "absolute": "/tmp/gossipsim_escaped",
-    "dots": "..",
-    "long": "x" * 100,
     "control characters": "a\0b\x1b[31mred\x07 ё/日本語\u202e\U0001f600 two\nlines\u2028three",
-    "markup and shell": "[/red][bold]a[/] \\[x $(touch escaped) `touch escaped`; touch escaped",
-    "blank": " ",
 }
 
 

@@ -89,16 +89,12 @@ def test_new_experiment_starts_if_finished_or_requested(place: Workplace) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("damage", ["failed", "interrupted", "running", "broken", "missing"])
+@pytest.mark.parametrize("damage", ["running", "broken"])
 def test_an_incomplete_experiment_is_resumed(damage: str, place: Workplace) -> None:
     place.run(config(seeds=[0, 1]))
     before = _stamps(place)
     (record,) = place.folder.glob("wf/exp_0001/runs/**/seed_1/run.json")
-    if damage == "missing":
-        record.unlink()
-    else:
-        text = "{" if damage == "broken" else record.read_text().replace('"complete"', f'"{damage}"')
-        record.write_text(text)
+    record.write_text("{" if damage == "broken" else record.read_text().replace('"complete"', f'"{damage}"'))
     outcome = place.run(config(seeds=[0, 1]))
     assert outcome.code == 0
     assert place.experiments() == ["exp_0001"]

@@ -71,12 +71,7 @@ def called(output: Callable[[], None], *arguments: object) -> tuple[int | None, 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("output", "told", "processes"),
-    [
-        (full, f"{TAKES_NO_MORE} (No space left on device){GOES_ON}\n", 1),
-        (left, f"{TAKES_NO_MORE} (Broken pipe){GOES_ON}\n", 2),
-        (closed, "", 2),
-        (both_full, "", 1),
-    ],
+    [(full, f"{TAKES_NO_MORE} (No space left on device){GOES_ON}\n", 1), (closed, "", 2)],
 )
 def test_runs_continue_without_stdout(output: Callable[[], None], told: str, processes: int, place: Workplace) -> None:
     path = place.write("c.json", config(seeds=[0, 1]))

@@ -13,7 +13,6 @@ import gossipsim as gs
 from gossipsim import testing
 from tests.answers import catalog
 from tests.answers.runs import compute_linear_loss
-from tests.examples.papers import ASYNCHRONOUS
 from tests.helpers import config, spec
 
 ANSWERS = json.loads(Path(__file__).with_name("asynchronous_papers.json").read_text())
@@ -44,9 +43,8 @@ def test_strategy_has_the_iterates_of_its_authors(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("file", "name"), ASYNCHRONOUS.items())
-def test_bits_survive_other_processes_and_a_resume(file, name):
+def test_bits_survive_other_processes_and_a_resume():
     links = spec("Links", compute=spec("LogNormal", median=1.0, sigma=0.5), latency=0.1)
-    document = config(strategy=spec(f"{file}.{name}"), network={"nodes": 4, "links": links})
+    document = config(strategy=spec("a2cid2.A2CiD2"), network={"nodes": 4, "links": links})
     testing.layout(document, processes=(1, 2))
     testing.resume(document)

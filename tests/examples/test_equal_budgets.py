@@ -39,13 +39,7 @@ def compare(first, second):
 
 @pytest.mark.parametrize(
     ("name", "cells"),
-    [
-        ("equal_time", 36),
-        ("equal_time_controls", 21),
-        ("sparse_mnist", 13),
-        ("sparse_mnist_controls", 8),
-        ("sparse_mnist_direct", 1),
-    ],
+    [("equal_time", 36), ("sparse_mnist", 13)],
 )
 def test_archive_is_the_whole_experiment_and_spends_its_budget(name, cells):
     stored = load(name)

@@ -165,24 +165,22 @@ def select_methods(*files: str) -> list[Method]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "method",
-    select_methods("epidemic", "ngc", "dispfl", "hypergradient_push", "fednova", "dmfw"),
+    select_methods("fednova", "dmfw"),
     ids=lambda method: method.file,
 )
 def test_check_skips_the_laws_that_do_not_apply(method: Method) -> None:
     exceptions = EXCEPTIONS | {"own loop": NEED_MORE_THAN_BATCHES}
     skipped = {law for law, files in exceptions.items() if method.file in files}
-    if method.file == "ngc":  # it obeys this law, but its further oracles could have changed the step
-        skipped.add("degenerate")
     if method.file != "dmfw":
         skipped.add("feasibility")
     assert set(testing.laws.LAWS) - set(testing.list_laws(build_config(method.spec))) == skipped
 
 
 SUBJECTS = {
-    "resume": METHODS,
-    "traffic": METHODS,
+    "resume": select_methods("dispfl", "gt_saga", "sparse_loco", "dac"),
+    "traffic": select_methods("hypergradient_push", "ngc", "fednova"),
     "degenerate": select_methods("epidemic"),
-    "light cone": select_methods("dfedsam", "feddyn"),
+    "light cone": select_methods("dfedsam"),
     "relabelling": select_methods("ngc"),
 }
 

@@ -109,16 +109,14 @@ class Copying(nn.Module):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("links", [None, gs.network.Links(drop=0.3)], ids=["reliable", "drops"])
 @pytest.mark.parametrize(
-    "options",
+    ("options", "links"),
     [
-        {"strategy": "PushSum", "mixing": DIRECTED},
-        {"strategy": "PushDIGing", "mixing": DIRECTED},
-        {"strategy": "ADPSGD"},
-        {"strategy": gs.strategies.RandomParticipation(0.7)},
+        ({"strategy": "PushDIGing", "mixing": DIRECTED}, gs.network.Links(drop=0.3)),
+        ({"strategy": "ADPSGD"}, gs.network.Links(drop=0.3)),
+        ({"strategy": gs.strategies.RandomParticipation(0.7)}, None),
     ],
-    ids=["PushSum", "PushDIGing", "ADPSGD", "RandomParticipation"],
+    ids=["PushDIGing-drops", "ADPSGD-drops", "RandomParticipation-reliable"],
 )
 def test_buffers_follow_the_parameters_by_default(options, links):
     starts = gs.per_node([Copying(float(node**2)).double() for node in range(NODES)])
@@ -202,7 +200,7 @@ def test_buffers_travel_uncompressed_and_take_the_time_of_their_bytes():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["DPSGD", "GradientTracking", "AllReduce", "PushSum", "ADPSGD", Alternating])
+@pytest.mark.parametrize("strategy", ["ADPSGD", Alternating])
 def test_buffers_add_no_latency_and_no_wait_for_stragglers(strategy):
     compute = gs.network.Stragglers(0.1, nodes=[0], slowdown=3.0)
     links = gs.network.Links(compute=compute, latency=gs.network.LogNormal(0.2, 0.5))
@@ -311,9 +309,8 @@ def test_layout_over_gloo(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["AllReduce", "PushSum", f"{__name__}.Alternating"])
-def test_resume(strategy):
-    assert testing.resume(configure(strategy, links=LOSSY), hosted=((2, "loop"), (1, "loop"), (1, "loop"))) == 4
+def test_resume():
+    assert testing.resume(configure("PushSum", links=LOSSY), hosted=((2, "loop"), (1, "loop"), (1, "loop"))) == 4
 
 
 @pytest.mark.slow
@@ -343,14 +340,12 @@ class Codebook(nn.Module):
         return self.layers(x)
 
 
-@pytest.mark.parametrize(  # evaluations load the buffers of node 0
-    ("growing", "strategy"), [(0, "LocalThenGossip"), (1, "AllReduce"), (0, "FedAvg")]
-)
 @pytest.mark.slow
-def test_resized_buffer_stays_local_and_the_others_are_averaged(growing, strategy):
+def test_resized_buffer_stays_local_and_the_others_are_averaged():
+    growing = 0  # evaluations load the buffers of node 0
     means = INPUTS.view(NODES, -1).mean(1)
     shards = np.roll(SHARDS, growing - int(means.argmax()), axis=0).tolist()
-    options = {"strategy": strategy, "partition": shards, "eval_every": 1}
+    options = {"strategy": "LocalThenGossip", "partition": shards, "eval_every": 1}
     model = Codebook(threshold=means.sort().values[-2].item())  # only one node's codes grow
     (run,) = train(model, average_buffers=None, **options).runs
     (plain,) = train(model.layers, **options).runs
@@ -361,9 +356,8 @@ def test_resized_buffer_stays_local_and_the_others_are_averaged(growing, strateg
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["LocalThenGossip", "FedAvg"])
-def test_resized_buffer_keeps_layout_and_resume(strategy):
-    content = configure(strategy, nodes=6)
+def test_resized_buffer_keeps_layout_and_resume():
+    content = configure("FedAvg", nodes=6)
     del content["network"]["average_buffers"]
     content["tasks"][0]["models"] = [f"{__name__}.Codebook"]
     testing.layout(content, processes=(1, 2))

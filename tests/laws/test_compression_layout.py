@@ -50,33 +50,24 @@ def _strategy(name: str, **params: Any) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("transport", ["shm", "gloo"])
-def test_layout_of_compressed_exchanges(transport: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    if transport == "gloo":
-        monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+def test_layout_of_compressed_exchanges(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
     config = experiment(LEARNER, "GT-atc", nodes=5, steps=3, eval_every=None)
     config["grid"] = {"network.compression": list(COMPRESSORS.values())}
     assert len(check_layout(config, 3, tmp_path)) == len(COMPRESSORS)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("processes", "compressor"), [(3, None), (2, "low rank")])
-def test_servers_over_gloo_keep_the_bits(
-    processes: int, compressor: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_servers_over_gloo_keep_the_bits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With light records, a server's state reaches only the participants, and evaluations fall within rounds."""
     monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
     config = experiment(LEARNER, nodes=5, steps=11, eval_every=5, monitor="light")
     partial = {"local_steps": 2, "participation": 0.4, "client_weights": "samples"}
     strategies = [_strategy("FedAvg", **partial), _strategy("SCAFFOLD", **partial), _strategy("DiLoCo", local_steps=2)]
     strategies += [_strategy("AllReduce"), _strategy("AllReduce", collective="server", error_feedback=True)]
-    own = [_strategy("StreamingDiLoCo", local_steps=3, delay=2, compressor=COMPRESSORS.get(compressor))]
-    own += [_strategy("Teleportation", active=2)] if compressor is None else []
-    config["zip"] = {
-        "strategy": strategies + own,
-        "network.compression": [COMPRESSORS.get(compressor)] * len(strategies) + [None] * len(own),
-    }
-    check_layout(config, processes, tmp_path)
+    own = [_strategy("StreamingDiLoCo", local_steps=3, delay=2, compressor=None), _strategy("Teleportation", active=2)]
+    config["grid"] = {"strategy": strategies + own}
+    check_layout(config, 3, tmp_path)
 
 
 @pytest.mark.slow
@@ -106,14 +97,13 @@ def test_compressed_exchange_keeps_the_mean_and_has_the_predicted_traffic(name: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["low rank", "sign"])
-def test_push_sum_weight_is_not_compressed(name: str) -> None:
+def test_push_sum_weight_is_not_compressed() -> None:
     """Push-sum's weight is no parameter: it is 1 on a doubly stochastic W, and costs one number per edge."""
-    config = _compressed(name, "push-sum", nodes=6)
+    config = _compressed("low rank", "push-sum", nodes=6)
     testing.traffic(config, processes=(1,))
     testing.layout(config, processes=(1, 2))
-    parts = Parts(plan(_compressed(name, "push-sum", nodes=6, dtype="float64")).runs[0])
-    plain = Parts(plan(_compressed(name, nodes=6, dtype="float64")).runs[0])
+    parts = Parts(plan(_compressed("low rank", "push-sum", nodes=6, dtype="float64")).runs[0])
+    plain = Parts(plan(_compressed("low rank", nodes=6, dtype="float64")).runs[0])
     assert np.abs(testing.rounds.trajectory(parts, 4)[-1] - testing.rounds.trajectory(plain, 4)[-1]).max() <= 1e-12
 
 

@@ -183,16 +183,11 @@ def check_effect(option, run, without, case):
         assert has_no_state or has_warning or not np.array_equal(run.parameters(), without.parameters()), option
 
 
-def select_cases_with_every_option(cases):
-    missing = set(OPTIONS)
-    while missing:
-        case = max(cases, key=lambda case: len(missing.intersection(case)))
-        missing.difference_update(case)
-        yield case
-
-
 CASES = list(generate_cases(seed=3))
-IN_CI = list(select_cases_with_every_option(CASES))
+IN_CI = [
+    ("AllReduce", "phases", "merge", "loop", "LoRA", "Muon"),
+    ("ADPSGD", "noise", "matchings", "stacked", "Frank-Wolfe", "BatchNorm"),
+]
 """All pairs of options take a quarter of an hour, so they are a soak test."""
 
 

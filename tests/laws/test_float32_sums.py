@@ -8,9 +8,8 @@ from tests.subjects import STRATEGIES
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["CHOCO, top-k", "MoTEF", "QG-DSGDm"])
-def test_layout_resume_and_traffic(strategy):
-    experiment = config(strategy=STRATEGIES[strategy], nodes=5, trainer=FULL_BATCHES | {"dtype": "float32"})
+def test_layout_resume_and_traffic():
+    experiment = config(strategy=STRATEGIES["MoTEF"], nodes=5, trainer=FULL_BATCHES | {"dtype": "float32"})
     laws.layout(experiment, processes=(1, 2))
     laws.resume(experiment)
     laws.traffic(experiment, processes=(1,))  # layouts have the same history

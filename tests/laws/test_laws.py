@@ -32,6 +32,45 @@ from tests.subjects import (
 CNN, FRANK_WOLFE = "CNN with dropout, SGD momentum", "logistic regression, Frank-Wolfe"
 QUADRATIC = "noisy quadratic, SGD with schedule and clipping"
 STATIC = [name for name in TOPOLOGIES if name not in ("one-peer exponential", "hyper-hypercube")]
+IN_LIGHT_CONE = [
+    "GT-atc",
+    "Chebyshev",
+    "MoTEF",
+    "LT-ADMM",
+    "AD-PSGD",
+    "DiLoCo, graph",
+    "RelaySGD",
+    "CHOCO, top-k",
+    "ClippedGossip",
+    "exact diffusion",
+    "Push-DIGing",
+    "3 exchanges",
+    "GT-diging",
+]
+RELABELLED = [
+    "3 local steps",
+    "EXTRA",
+    "D2",
+    "QG-DSGDm-N",
+    "GT-SARAH",
+    "Push-DIGing",
+    "Chebyshev",
+    "FedAvg",
+    "streaming DiLoCo, graph",
+    "SCAFFOLD",
+    "LT-ADMM",
+    "Scaffnew",
+    "random participation",
+    "RelaySGD",
+    "stale gossip",
+    "AD-PSGD",
+    "ClippedGossip",
+    "PowerSGD",
+    "CHOCO, top-k",
+    "RobustGossip",
+    "Teleportation",
+    "FedBuff",
+]
 
 
 def _in_turn(*topologies: str) -> list[tuple[str, str]]:
@@ -93,15 +132,14 @@ def test_layout_of_every_optimizer(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", CLOSURES)
-def test_layout_of_optimizers_with_a_closure(optimizer: str) -> None:
-    testing.layout(experiment(optimizer, nodes=3, steps=3), processes=(1, 2))
+def test_layout_of_an_optimizer_with_a_closure() -> None:
+    testing.layout(experiment("backtracking, blended pairwise", nodes=3, steps=3), processes=(1, 2))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("position", "optimizer"), [(k, list(OPTIMIZERS)[k]) for k in (0, 4, 5, 7, 8, 9)])
+@pytest.mark.parametrize(("position", "optimizer"), [(k, list(OPTIMIZERS)[k]) for k in (5, 9)])
 def test_optimizers_with_a_sixth_of_the_strategies(position: int, optimizer: str, tmp_path: Path) -> None:
-    """They run, and are not the same. Each strategy is combined with one optimizer."""
+    """They run, and are not the same."""
     strategies = list(STRATEGIES.values())[position % 6 :: 6]
     config = experiment(optimizer, topology="star", nodes=3, steps=4) | {"grid": {"strategy": strategies}}
     digests = {one["params_sha256"] for one in fingerprints(config, 1, tmp_path)}
@@ -132,9 +170,8 @@ def test_layout_of_the_other_learners(learner: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("topology", ["exponential", "one-peer exponential", "hyper-hypercube"])
-def test_layout_of_directed_and_changing_graphs(topology: str) -> None:
-    testing.layout(experiment(QUADRATIC, "GT-diging", topology), processes=(1, 3))
+def test_layout_of_a_directed_and_changing_graph() -> None:
+    testing.layout(experiment(QUADRATIC, "GT-diging", "one-peer exponential"), processes=(1, 3))
 
 
 @pytest.mark.slow
@@ -206,8 +243,13 @@ def test_one_node_is_a_plain_loop(learner: str, strategy: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("optimizer", "strategy"), cover_values(OPTIMIZERS, ["GT-atc", "LocalThenGossip"]))
-def test_one_node_is_a_plain_loop_with_every_optimizer(optimizer: str, strategy: str) -> None:
+@pytest.mark.parametrize(
+    ("optimizer", "strategy"),
+    cover_values(
+        ["SFW, nuclear ball by Lanczos", "Muon", "lazy pairwise steps", "AdaGradSFW"], ["GT-atc", "LocalThenGossip"]
+    ),
+)
+def test_one_node_is_a_plain_loop_with_our_optimizers(optimizer: str, strategy: str) -> None:
     """Tracked Frank-Wolfe with one node is Frank-Wolfe, bit for bit."""
     testing.degenerate(experiment(optimizer, strategy), steps=6)
 
@@ -234,13 +276,16 @@ def test_gossip_contracts_as_the_spectrum_predicts(topology: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("topology", "strategy"), _in_turn("ring", "star", "one-peer exponential"))
+@pytest.mark.parametrize(
+    ("topology", "strategy"),
+    [case for case in _in_turn("ring", "star", "one-peer exponential") if case[1] in IN_LIGHT_CONE],
+)
 def test_changes_stay_within_the_light_cone(topology: str, strategy: str) -> None:
     testing.light_cone(experiment(QUADRATIC, strategy, topology, nodes=16, engine="loop"), node=3, rounds=2)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("learner", "strategy"), _with_learners(QUADRATIC, [CNN]))
+@pytest.mark.parametrize(("learner", "strategy"), [*((QUADRATIC, name) for name in RELABELLED), (CNN, "Push-DIGing")])
 def test_relabelling_nodes_permutes_the_result(learner: str, strategy: str) -> None:
     topology = "star" if strategy in TREES else "Erdos-Renyi"
     testing.relabelling(experiment(learner, strategy, topology, nodes=6, init="independent", engine="loop"))

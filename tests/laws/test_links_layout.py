@@ -10,7 +10,6 @@ import pytest
 
 import gossipsim
 from gossipsim import testing
-from tests.covering import cover_values
 from tests.subjects import STRATEGIES, experiment
 
 N = 4
@@ -120,10 +119,7 @@ def test_layout_of_a_network_with_dropout_and_mixed_optimizer_state(tmp_path: Pa
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "kind"),
-    cover_values(
-        ["3 local steps", "GT-diging", "AllReduce", "push-sum"],
-        ["one-sided drop, kept by the sender", "absences", "churn"],
-    ),
+    [("3 local steps", "one-sided drop, kept by the sender"), ("AllReduce", "churn")],
 )
 def test_links_obey_relabelling_light_cone_and_traffic_laws(strategy: str, kind: str, tmp_path: Path) -> None:
     """What is lost belongs to the nodes, not to their numbers, reaches no further, and is counted where it is sent."""

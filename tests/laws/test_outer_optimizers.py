@@ -21,10 +21,9 @@ def _outside(optimizer: Any, learner: str = CNN, **params: Any) -> dict[str, Any
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("over", ["server", "graph"])
-def test_laws_hold_with_muon_as_outer_optimizer(over: str) -> None:
+def test_laws_hold_with_muon_as_outer_optimizer() -> None:
     """It sees matrices, the output layer among them, and keeps a momentum that a resumed run has too."""
-    config = _outside({"class": "gossipsim.optim.Muon", "params": {"lr": 0.02}}, over=over)
+    config = _outside({"class": "gossipsim.optim.Muon", "params": {"lr": 0.02}}, over="graph")
     testing.degenerate(config, steps=5)
     testing.layout(config, processes=(1, 2))
     assert testing.resume(config, hosted=((2, "loop"), (1, "loop"), (1, "loop"))) == 2

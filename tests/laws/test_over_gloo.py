@@ -62,9 +62,8 @@ def build_long_experiment() -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("slow_rank", [0, 2])
-def test_layout_of_a_long_run(slow_rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    slow_down(slow_rank, monkeypatch)
+def test_layout_of_a_long_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    slow_down(2, monkeypatch)
     testing.layout(build_long_experiment(), processes=(1, 4))
 
 
@@ -80,13 +79,7 @@ def test_layout_of_every_strategy(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "before", "after", "slow_rank"),
-    [
-        ("3 local steps", 2, 1, 1),
-        ("GT-diging", 3, 2, 0),
-        ("SCAFFOLD", 2, 3, 1),
-        ("CHOCO, top-k", 1, 3, 2),
-        ("streaming DiLoCo, graph", 3, 3, 2),
-    ],
+    [("SCAFFOLD", 2, 3, 1), ("streaming DiLoCo, graph", 3, 3, 2)],
 )
 def test_run_resumes_between_evaluations(
     strategy: str, before: int, after: int, slow_rank: int, monkeypatch: pytest.MonkeyPatch

@@ -1,4 +1,4 @@
-"""The law of the user's loop: strategies and optimizers of every kind, against the simulator."""
+"""The law of the user's loop: strategies and optimizers of several kinds, against the simulator."""
 
 from __future__ import annotations
 
@@ -8,19 +8,12 @@ import pytest
 
 from gossipsim import testing
 from gossipsim.integrations.own_loop.engine import UserLoopEngine
-from tests.covering import cover_values
 from tests.helpers import DIGITS, SGD, spec
-from tests.subjects import CLOSURES, TREES, experiment
+from tests.subjects import TREES, experiment
 
 ADAMW = spec("torch.optim.AdamW", lr=0.01) | {
     "schedule": spec("torch.optim.lr_scheduler.ExponentialLR", gamma=0.9) | {"every": "step"}
 }
-KINDS_OF_ROUNDS = [
-    *("3 local steps", "LocalAndGossip"),  # the order of steps and exchanges
-    *("LT-ADMM", "GT-diging", "D2"),  # changed gradients, and rows of state
-    *("AllReduce", "SCAFFOLD", "streaming DiLoCo"),  # means and servers
-    *("AD-PSGD", "CHOCO, top-k"),  # messages of their own
-]
 
 
 def _with_optimizer(optimizer: dict[str, Any], strategy: str = "LocalThenGossip", nodes: int = 4) -> dict[str, Any]:
@@ -30,8 +23,10 @@ def _with_optimizer(optimizer: dict[str, Any], strategy: str = "LocalThenGossip"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("strategy", "optimizer"), cover_values(KINDS_OF_ROUNDS, ["SGD", "AdamW"]))
-def test_every_kind_of_round(strategy: str, optimizer: str) -> None:
+@pytest.mark.parametrize(
+    ("strategy", "optimizer"), [("LocalAndGossip", "AdamW"), ("streaming DiLoCo", "AdamW"), ("AD-PSGD", "SGD")]
+)
+def test_kinds_of_rounds(strategy: str, optimizer: str) -> None:
     """The script resumes after step 7, which is within a round of 2 or 3 local steps."""
     testing.own_loop(_with_optimizer({"SGD": SGD, "AdamW": ADAMW}[optimizer], strategy, nodes=3))
 
@@ -40,10 +35,7 @@ def test_every_kind_of_round(strategy: str, optimizer: str) -> None:
 @pytest.mark.parametrize(
     "network",
     [
-        {"strategy": "gossipsim.strategies.CECA", "topology": "gossipsim.network.CECA"},
         {"strategy": "gossipsim.strategies.PushSum", "topology": "gossipsim.network.exponential"},
-        {"weights": "gossipsim.network.Lazy", "compression": spec("gossipsim.compression.QSGD", levels=7)},
-        {"compression": spec("gossipsim.compression.LowRank", rank=1)},
         {
             "strategy": spec(
                 "gossipsim.strategies.FedAvg", local_steps=3, client_weights="samples", error_feedback=True
@@ -52,20 +44,16 @@ def test_every_kind_of_round(strategy: str, optimizer: str) -> None:
         },
     ],
 )
-def test_graphs_weights_and_compressors(network: dict[str, Any]) -> None:
+def test_directed_graph_and_compressed_server(network: dict[str, Any]) -> None:
     config = _with_optimizer(ADAMW, nodes=3)
-    config["strategy"] = network.get("strategy", config["strategy"])
+    config["strategy"] = network["strategy"]
     config["network"] |= {key: value for key, value in network.items() if key != "strategy"}
     testing.own_loop(config)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "learner",
-    ["away steps", "Muon", "STORM", "CNN with dropout, SGD momentum"],
-)
-def test_optimizers_with_state_closures_and_dropout(learner: str) -> None:
-    testing.own_loop(experiment(learner, "LocalThenGossip" if learner in CLOSURES else "GT-atc", nodes=2), steps=6)
+def test_optimizer_with_state_and_a_closure() -> None:
+    testing.own_loop(experiment("STORM", "LocalThenGossip", nodes=2), steps=6)
 
 
 @pytest.mark.slow

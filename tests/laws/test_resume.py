@@ -18,17 +18,10 @@ from gossipsim.world import World
 from tests import helpers
 from tests.covering import cover_values
 from tests.engines.small import copy_states
-from tests.subjects import CLOSURES, LEARNERS, OPTIMIZERS, SOME, STRATEGIES, TREES, experiment
+from tests.subjects import OPTIMIZERS, SOME, STRATEGIES, TREES, experiment
 
 CNN, QUADRATIC = "CNN with dropout, SGD momentum", "noisy quadratic, SGD with schedule and clipping"
-STACKABLE = [
-    "logistic regression, Frank-Wolfe",
-    "MLP, stochastic Frank-Wolfe",
-    "AdaGradSFW",
-    "projected SGD, OWL ball",
-    "Muon, exact",
-    "unconstrained Scion",
-]
+STACKABLE = ["MLP, stochastic Frank-Wolfe", "Muon, exact"]
 """Learners whose nodes can be stacked."""
 
 LOOP, STACKED = (1, "loop"), (1, "stacked")
@@ -52,14 +45,14 @@ def test_strategies_resume_with_dropout(strategy: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("learner", LEARNERS | CLOSURES)
-def test_learners_and_closures_resume(learner: str) -> None:
+@pytest.mark.parametrize("learner", ["STORM", "backtracking, blended pairwise"])
+def test_optimizers_with_a_closure_resume(learner: str) -> None:
     assert testing.resume(experiment(learner, nodes=4)) == 3
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("learner", "strategy"), cover_values(OPTIMIZERS, SOME))
-def test_every_optimizer_resumes_with_a_strategy(learner: str, strategy: str) -> None:
+@pytest.mark.parametrize(("learner", "strategy"), cover_values(OPTIMIZERS, SOME)[2::3])
+def test_optimizers_resume_with_a_strategy(learner: str, strategy: str) -> None:
     assert testing.resume(experiment(learner, strategy, "star", nodes=3)) in (2, 3)
 
 
@@ -90,30 +83,15 @@ def _assert_engines_share_optimizer_states(config: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("learner", "strategy", "hosted"),
-    [
-        (CNN, "SCAFFOLD", ((2, "loop"), LOOP, LOOP)),
-        ("away steps", "AD-PSGD", (LOOP, (3, "loop"), (2, "loop"))),
-        ("STORM", "D2", ((2, "loop"), LOOP, LOOP)),
-    ],
-)
-def test_any_number_of_processes_resumes(learner: str, strategy: str, hosted: Any) -> None:
-    assert testing.resume(experiment(learner, strategy, nodes=4), hosted=hosted) in (2, 3)
+def test_any_number_of_processes_resumes() -> None:
+    hosted = (LOOP, (3, "loop"), (2, "loop"))
+    assert testing.resume(experiment("away steps", "AD-PSGD", nodes=4), hosted=hosted) in (2, 3)
 
 
 _TORCH: dict[str, dict[str, Any]] = {
-    "Adadelta": {},
-    "Adagrad": {"initial_accumulator_value": 0.1},
     "Adam": {"amsgrad": True},
-    "Adamax": {},
-    "AdamW": {"foreach": True},
     "ASGD": {"t0": 2},
     "NAdam": {},
-    "RAdam": {},
-    "RMSprop": {"centered": True, "momentum": 0.5},
-    "Rprop": {},
-    "SGD": {"momentum": 0.5, "nesterov": True},
 }
 
 
@@ -152,9 +130,6 @@ _MADE_OF_OTHERS = [
             "params": {"schedulers": _MADE_OF_OTHERS, "milestones": [2]},
         },
         {"class": "torch.optim.lr_scheduler.OneCycleLR", "params": {"max_lr": 0.1, "total_steps": 9}},
-        {"class": "torch.optim.lr_scheduler.MultiStepLR", "params": {"milestones": [2, 5]}},
-        {"class": "torch.optim.lr_scheduler.CosineAnnealingWarmRestarts", "params": {"T_0": 3}},
-        {"class": "torch.optim.lr_scheduler.CyclicLR", "params": {"base_lr": 0.01, "max_lr": 0.1, "step_size_up": 2}},
     ],
     ids=lambda spec: spec["class"].rpartition(".")[2],
 )

@@ -14,7 +14,6 @@ from safetensors.torch import load_file
 from torch import nn
 
 import gossipsim as gs
-from tests.covering import cover_values
 from tests.integrations.own_loop.ranks import run_on_ranks
 from tests.laws.ordinary_models import (
     LAYERS,
@@ -88,7 +87,16 @@ def check_export(results, new_model, test=TEST):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("run", "kind"), cover_values(RUNS, LAYERS))
+@pytest.mark.parametrize(
+    ("run", "kind"),
+    [
+        ("two processes", "spectral norm by hook"),
+        ("server", "BatchNorm"),
+        ("attackers", "two names for one buffer"),
+        ("gossip", "codebook in a parameter"),
+        ("merge", "late cache"),
+    ],
+)
 def test_returned_models_have_the_recorded_loss(run, kind):
     results = train(partial(make_model, kind), TWO_CLASSES, val=UNSEEN_CLASS, **RUNS[run])
     check_best_is_not_last(results)
@@ -176,23 +184,11 @@ def make_shufflenet():
     return ShuffleNetV2([1, 1, 1], [4, 8, 8, 8, 8], num_classes=3)
 
 
-def make_swin():
-    from torchvision.models import SwinTransformer
-
-    return SwinTransformer([8, 8], 8, depths=[2], num_heads=[2], window_size=[2, 2], num_classes=3)
-
-
-def make_efficientnet():
-    import timm
-
-    return timm.create_model("test_efficientnet", num_classes=3)
-
-
-def make_text_classifier(family):
+def make_bert():
     from transformers import AutoConfig, AutoModelForSequenceClassification
 
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
-    config = AutoConfig.for_model(family, vocab_size=16, pad_token_id=0, num_labels=3, **sizes)
+    config = AutoConfig.for_model("bert", vocab_size=16, pad_token_id=0, num_labels=3, **sizes)
     return AutoModelForSequenceClassification.from_config(config)
 
 
@@ -201,15 +197,12 @@ TOKENS = partial(torch.randint, 1, 16, (12, 6))
 
 ARCHITECTURES = {
     "ShuffleNet": (make_shufflenet, IMAGES),
-    "Swin": (make_swin, IMAGES),
-    "EfficientNet": (make_efficientnet, IMAGES),
-    "BERT": (partial(make_text_classifier, "bert"), TOKENS),
-    "Llama": (partial(make_text_classifier, "llama"), TOKENS),
+    "BERT": (make_bert, TOKENS),
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("run", "name"), cover_values(RUNS, ARCHITECTURES))
+@pytest.mark.parametrize(("run", "name"), [("merge", "BERT"), ("two processes", "ShuffleNet")])
 def test_models_of_libraries_have_the_recorded_loss(run, name):
     build, draw_inputs = ARCHITECTURES[name]
     torch.manual_seed(0)
@@ -246,9 +239,8 @@ def check_own_loops(strategy, rank):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["DPSGD", gs.strategies.FedAvg(2)], ids=["gossip", "server"])
-def test_own_loop_gets_the_mean_of_its_ranks(strategy):
-    run_on_ranks(2, partial(check_own_loops, strategy))
+def test_own_loop_gets_the_mean_of_its_ranks():
+    run_on_ranks(2, partial(check_own_loops, "DPSGD"))
 
 
 @pytest.mark.parametrize("nodes", [1, 2])

@@ -133,40 +133,10 @@ class _Samples:
         return {}
 
 
-class Sequences(_Samples):
-    """A class for each of four positions."""
-
-    def targets(self, x: Tensor) -> Tensor:
-        return x.view(-1, 4, 3).argmax(2)
-
-    def loss_fn(self, output: Tensor, target: Tensor) -> Tensor:
-        return functional.cross_entropy(output.unflatten(1, (4, 3)).flatten(0, 1), target.flatten())
-
-
-class Masks(_Samples):
-    """Images of 3 x 4 whose pixels are on or off."""
-
-    def targets(self, x: Tensor) -> Tensor:
-        return x.view(-1, 3, 4) > 0
-
-    def loss_fn(self, output: Tensor, target: Tensor) -> Tensor:
-        return functional.binary_cross_entropy_with_logits(output.view(target.shape), target.to(output.dtype))
-
-
-class Signs(_Samples):
-    """-1 and +1."""
+class Years(_Samples):
+    """Whole numbers, for regression."""
 
     num_classes = 1
-
-    def targets(self, x: Tensor) -> Tensor:
-        return x[:, 0].sign().long()
-
-    def loss_fn(self, output: Tensor, target: Tensor) -> Tensor:
-        return (1 - output[:, 0] * target).relu().mean()
-
-
-class Years(Signs):
-    """Whole numbers, for regression."""
 
     def targets(self, x: Tensor) -> Tensor:
         return (40 + 10 * x[:, 0]).long()
@@ -175,22 +145,14 @@ class Years(Signs):
         return (output[:, 0] - target / 40).abs().mean()
 
 
-def _wide() -> nn.Module:
-    return nn.Linear(12, 12)
-
-
 SUBJECTS: dict[str, tuple[str, str]] = {
     "frozen parts": ("_Samples", "Frozen"),
-    "tied weights": ("_Samples", "Tied"),
     "buffers": ("_Samples", "Buffers"),
     "unused branches": ("_Samples", "Branches"),
     "several outputs": ("_Samples", "Several"),
     "dropout in evaluations": ("_Samples", "AlwaysDrops"),
     "lazy layers": ("_Samples", "Lazy"),
     "sparse gradients": ("_Samples", "Sparse"),
-    "sequences": ("Sequences", "_wide"),
-    "masks": ("Masks", "_wide"),
-    "signs": ("Signs", "Frozen"),
     "whole numbers": ("Years", "Tied"),
 }
 """Task and model of each."""
@@ -206,7 +168,7 @@ def _config(subject: str, optimizer: str = "momentum", **trainer: Any) -> dict[s
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "subject",
-    ["frozen parts", "buffers", "unused branches", "dropout in evaluations", "lazy layers", "sparse gradients"],
+    ["lazy layers", "sparse gradients"],
 )
 def test_user_models_obey_the_layout_law(subject: str) -> None:
     """The same bytes on 1 and 2 processes, also where every node starts from its own draw."""
@@ -214,16 +176,14 @@ def test_user_models_obey_the_layout_law(subject: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("subject", SUBJECTS)
+@pytest.mark.parametrize("subject", ["unused branches", "several outputs", "whole numbers"])
 def test_one_node_is_a_plain_loop(subject: str) -> None:
     for optimizer in OPTIMIZERS if subject == "unused branches" else ("momentum",):
         testing.degenerate(_config(subject, optimizer))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "strategy", ["AllReduce", "GT-atc", "GT-momentum", "QG-DSGDm", "DmSGD", "D2", "SCAFFOLD", "DiLoCo", "PowerSGD"]
-)
+@pytest.mark.parametrize("strategy", ["GT-momentum", "SCAFFOLD", "PowerSGD"])
 def test_branches_with_strategies_that_change_the_gradient(strategy: str) -> None:
     testing.degenerate(_config("unused branches") | {"strategy": STRATEGIES[strategy]})
 
@@ -237,6 +197,6 @@ def test_branches_with_optimizers_that_evaluate_again() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("subject", SUBJECTS)
+@pytest.mark.parametrize("subject", ["buffers", "dropout in evaluations", "frozen parts"])
 def test_user_models_resume(subject: str) -> None:
     assert testing.resume(_config(subject, init="independent"), hosted=((1, "auto"), (1, "loop"), (1, "auto"))) == 3

@@ -60,15 +60,12 @@ def minimize(strategy, steps, *, penalty=0.0, optimizer=torch.optim.SGD, overrid
     return np.asarray(results.runs[0].parameters()), " ".join(str(warning.message) for warning in caught)
 
 
-CHANGE_THE_GRADIENT = ["GT-semi", "GT-SARAH", "EXTRA", "D2", "DmSGD", "QG-DSGDm", "SCAFFOLD", "K-GT", "PowerSGD"]
+IN_CI = ["GT-SARAH", "QG-DSGDm", "SCAFFOLD"]
 
 
 @pytest.mark.parametrize(
     "name",
-    [
-        pytest.param(name, marks=pytest.mark.slow if name in CHANGE_THE_GRADIENT else pytest.mark.release)
-        for name in STRATEGIES
-    ],
+    [pytest.param(name, marks=pytest.mark.slow if name in IN_CI else pytest.mark.release) for name in STRATEGIES],
 )
 def test_decay_and_its_term_in_the_loss_end_at_the_same_point(name):
     decayed, _ = minimize(STRATEGIES[name], 240, weight_decay=1.0)

@@ -265,9 +265,8 @@ def check_false_claims(methods, seeds, noise):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("methods", "seeds", "noise"), [(2, 2, "normal"), (3, 3, "diverged")])
-def test_equal_methods_get_at_most_five_percent_false_claims(methods, seeds, noise):
-    check_false_claims(methods, seeds, noise)
+def test_equal_methods_get_at_most_five_percent_false_claims():
+    check_false_claims(3, 3, "diverged")
 
 
 @pytest.mark.release

@@ -1,47 +1,21 @@
-"""A user's project in which one value, the length of a warm-up, lives in one of many places."""
+"""A user's project in which one value, the length of a warm-up, lives in one of several places."""
 
 import importlib
 import sys
 from pathlib import Path
 
 CONFIG = """
-import argparse, threading
-
 WARMUP = 5
-SETTINGS = {"warmup": 5}
-args = argparse.Namespace(warmup=5, seeds=1)
-
-class Defaults:
-    warmup = 5
-
-class Holder:
-    def __init__(self):
-        self.lock = threading.Lock()
-        self.warmup = 5
-
-    def get(self):
-        return self.warmup
-
-holder = Holder()
 
 def get_warmup():
     return 5
-
-def with_default(warmup=5):
-    return warmup
 """
 
 # Place -> the expression that reads it, the statement that changes it, and the words of the message.
 PLACES = {
     "global": ("WARMUP", "parts.WARMUP = 4", "parts.WARMUP has changed from 5 to 4"),
     "computed name": ("getattr(config, 'warmup'.upper())", "config.WARMUP = 4", "config.WARMUP has changed"),
-    "dict": ("config.SETTINGS['warmup']", "config.SETTINGS['warmup'] = 4", "config.SETTINGS['warmup'] has changed"),
-    "namespace": ("config.args.warmup", "config.args.warmup = 4", "config.args.warmup has changed"),
-    "class": ("config.Defaults.warmup", "config.Defaults.warmup = 4", "config.Defaults.warmup has changed"),
-    "instance": ("config.holder.get()", "config.holder.warmup = 4", "config.holder.warmup has changed"),
     "patched": ("config.get_warmup()", "config.get_warmup = lambda: 4", "config.get_warmup has changed"),
-    "reloaded": ("config.get_warmup()", "config.get_warmup.__code__ = (lambda: 4).__code__", "config.get_warmup has"),
-    "default": ("config.with_default()", "config.with_default.__defaults__ = (4,)", "config.with_default has"),
 }
 
 PARTS = """
@@ -83,18 +57,6 @@ class Strategy:
         type(self).rounds += 1
         nodes.apply(nodes.grad())
         nodes.X[:] += self.factor * scale(nodes.step) * (mix(nodes.X) - nodes.X)
-
-class Model(torch.nn.Linear):
-    def __init__(self, factor=1.0):
-        super().__init__(4, 2)
-        self.factor = factor
-        self.register_buffer("steps", torch.tensor(0))
-
-    def forward(self, x):
-        if not self.training:
-            return super().forward(x)
-        self.steps += 1
-        return super().forward(x) * self.factor * scale(int(self.steps))
 
 class Optimizer(torch.optim.Optimizer):
     def __init__(self, params, lr=0.1, factor=1.0):

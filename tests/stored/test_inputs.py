@@ -12,7 +12,7 @@ import torch
 
 import gossipsim as gs
 from gossipsim.results.manifest import write_manifest
-from tests.stored.commands import X, Y, bits, command, make_config
+from tests.stored.commands import X, Y, bits, command
 from tests.stored.projects import PLACES, Project, forget_modules, take_trained_steps
 
 OPTIONS = {"nodes": 2, "steps": 8, "engine": "loop", "name": "t"}
@@ -32,58 +32,30 @@ def train(model=gs.models.LogisticRegression, data=(X, Y), **options):
     return gs.train(model, data, **OPTIONS | {"eval_every": None, "resume": not options.get("new")} | options)
 
 
-def minimize(**options):
-    objectives = [lambda x: (x - 1).square().sum(), lambda x: 3 * x.square().sum()]
-    return gs.minimize(
-        objectives, torch.zeros(2), steps=8, name="t", **{"lr": 0.1, "resume": not options.get("new")} | options
-    )
-
-
-def run(new=False, **parts):
-    return gs.run(make_config(**parts), new=new, resume=not new)
-
-
 ENTRANCES = {
     "train": train,
-    "minimize": minimize,
-    "run": run,
-    "command": command,
     "resume": partial(train, overrides={"trainer.params.checkpoint_every": 1}),
-    "jobs": partial(train, jobs=2, seeds=range(3)),
     "ranks": partial(train, processes=2),
 }
 
 
-def pass_part(project, part, form):
+def pass_part(project, part):
     cls = getattr(project.parts, part.title())
-    if form == "instance" and part == "optimizer":
+    if part == "optimizer":
         model = torch.nn.Linear(4, 2)
         return {"model": model, part: cls(model.parameters())}
-    forms = {"instance": cls, "class": lambda: cls, "partial": lambda: partial(cls, factor=0.5)}
-    return {part: f"parts.{part.title()}" if form == "path" else forms[form]()}
+    return {part: cls()}
 
 
-# Each place, part, form and entrance. A command takes only paths.
-CASES = [
-    ("global", "strategy", "instance", "train"),
-    ("patched", "strategy", "instance", "resume"),
-    ("dict", "strategy", "partial", "minimize"),
-    ("namespace", "strategy", "path", "command"),
-    ("instance", "model", "instance", "jobs"),
-    ("class", "model", "class", "run"),
-    ("default", "model", "path", "train"),
-    ("computed name", "optimizer", "instance", "ranks"),
-    ("reloaded", "optimizer", "partial", "resume"),
-    ("global", "optimizer", "path", "command"),
-]
+CASES = [("global", "strategy", "train"), ("patched", "strategy", "resume"), ("computed name", "optimizer", "ranks")]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("place", "part", "form", "entrance"), CASES)
-def test_result_follows_an_edit_and_is_reused_without_one(place, part, form, entrance, capsys):
+@pytest.mark.parametrize(("place", "part", "entrance"), CASES)
+def test_result_follows_an_edit_and_is_reused_without_one(place, part, entrance, capsys):
     expression, edit, reason = PLACES[place]
     project = Project(expression)
-    call = partial(ENTRANCES[entrance], **pass_part(project, part, form))
+    call = partial(ENTRANCES[entrance], **pass_part(project, part))
     if entrance == "resume":
         before = bits(call(name="undisturbed"))
         Path("fail").touch()

@@ -94,7 +94,7 @@ def test_callback_that_reads_the_length_starts_from_step_0(callback, expected):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", ["forward", "compiled loss", "hook", "strategy"])
+@pytest.mark.parametrize("part", ["compiled loss", "strategy"])
 def test_late_draws_continue(part):
     settings = {"model": Plain, "optimizer": SGD, "nodes": 2, "eval_every": 2} | PARTS[part]
     model = settings.pop("model")

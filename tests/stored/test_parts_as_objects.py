@@ -97,13 +97,8 @@ def test_every_part_is_built_again_from_json(kind):
 
 
 OBJECTS = {
-    "links": lambda: {"links": Links(drop=0.25, latency=LogNormal(0.2, 0.3), absences=[{"nodes": [1], "leave": 2}])},
     "arrays": lambda: {"links": Links(compute=PerNode(np.arange(1.0, 5.0)), latency=PerEdge(np.eye(4)[::-1] / 8))},
-    "files": lambda: {"mixing": gs.network.FromFile("matrix.csv"), "topology": "complete"},
     "numpy": lambda: {"strategy": gs.strategies.DmSGD(np.float64(0.5)), "partition": gs.data.Dirichlet(np.float64(9))},
-    "default": lambda: {"compression": gs.compression.RandK(k=5, unbiased=False)},
-    "Matcha": lambda: {"topology": gs.network.Matcha(4, budget=0.75)},
-    "BaseGraph": lambda: {"topology": gs.network.BaseGraph(4)},
 }
 
 

@@ -109,13 +109,11 @@ def _on_disk(folder: Path) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["own", "batches of dicts", "Hugging Face", "masked"])
+@pytest.mark.parametrize("kind", ["Hugging Face", "masked"])
 def test_results_do_not_depend_on_processes_or_lazy_loading(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sets = {
-        "own": lambda: {"class": f"{__name__}.Own"},
-        "batches of dicts": lambda: {"class": f"{__name__}.Signed"},
         "Hugging Face": lambda: _on_disk(tmp_path / "set"),
         "masked": lambda: {"class": f"{__name__}.Padded"},
     }

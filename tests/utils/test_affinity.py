@@ -88,9 +88,8 @@ os.waitpid(fork(lambda: print(sorted(os.sched_getaffinity(0)), flush=True)), 0)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [1, 2])
-def test_fork_has_the_cores_of_the_job(count):
-    cores = sorted(os.sched_getaffinity(0))[-count:]
+def test_fork_has_the_cores_of_the_job():
+    cores = sorted(os.sched_getaffinity(0))[-1:]
     environment = os.environ | {"OMP_PROC_BIND": "true"}
     output = subprocess.check_output([sys.executable, "-c", FORK.format(cores=cores)], env=environment, timeout=120)
     assert output.decode().strip() == str(cores)

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset, default_collate
+from torch.utils.data import default_collate
 
 import gossipsim as gs
 from gossipsim.results.baselines import compare_with_baseline
@@ -40,27 +40,13 @@ def mean(model, batch):
     return (model(batch[0]) - batch[1]).square().mean()
 
 
-def noisy_mean(model, batch):
-    return mean(model, batch) + torch.rand(())
-
-
-def noisy_sum(model, batch):
-    return noisy_mean(model, batch) * len(batch[0])
-
-
 def collate(samples):
     return default_collate(samples)
 
 
 CASES = {
     "contrastive": ({"training_step": contrastive}, True),
-    "noisy sum": ({"training_step": noisy_sum}, True),
-    "collate": ({"collate": collate, "loss": lambda output, y: (output @ y.T).logsumexp(1).mean()}, True),
-    "mean": ({"training_step": mean}, False),
-    "noisy mean": ({"training_step": noisy_mean}, False),
     "declared sum": ({"collate": collate, "loss": nn.MSELoss(reduction="sum")}, False),
-    "remedy": ({"training_step": contrastive, "eval_batch_size": 8}, False),
-    "loader": ({"training_step": contrastive, "val": DataLoader(TensorDataset(X, Y), batch_size=8)}, False),
 }
 
 

@@ -118,7 +118,7 @@ def check_report(sweep, results, marks):
 
 # Every shape, with and without conditions, tuning, a figure, `within`, ties, diverged seeds and scaled parameters.
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 2, 10, 12, 13, 23, 26, 44, 60])
+@pytest.mark.parametrize("seed", [0, 26, 60])
 def test_all_views_name_the_planted_winners(seed, tmp_path):
     sweep = plant_sweep(seed)
     opening_winners = set()

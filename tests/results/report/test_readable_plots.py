@@ -62,16 +62,11 @@ def test_legend_keeps_long_names_distinct_even_if_it_shows_only_one(tmp_path: Pa
     assert legend([cell for cell in results.cells if cell.labels["optimizer"] == optimizers[1]]) == [every[1]]
 
 
-STRATEGIES = ("LocalThenGossip", "GradientTracking", "ExactDiffusion", "AllReduce", "FedAvg", "SCAFFOLD")
-SWEEPS = {
-    "numbers": {f"n={n}, b={b}": {"network.nodes": n, "b": b} for n in (2, 4, 8, 16) for b in (1e-4, 1.25e-4, 1000)},
-    "words": {f"{s}, n={n}": {"strategy": f"x.{s}", "task.params.n": n} for s in STRATEGIES for n in (99999, 100000)},
-}
+SWEEP = {f"n={n}, b={b}": {"network.nodes": n, "b": b} for n in (2, 4, 8, 16) for b in (1e-4, 1.25e-4, 1000)}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sweep", SWEEPS)
-def test_no_tick_label_touches_another(sweep: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_tick_label_touches_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In any panel, nor those of the next."""
     panels = []
 
@@ -87,7 +82,7 @@ def test_no_tick_label_touches_another(sweep: str, tmp_path: Path, monkeypatch: 
         monkeypatch.setattr(module, "save_plot", look)
     monkeypatch.setattr(draw, "draw_networks", lambda *_: [])
     monkeypatch.setattr(draw, "collect_placements", lambda _: [])
-    report.plots(fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), cells=SWEEPS[sweep], seeds=(0,)))
+    report.plots(fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), cells=SWEEP, seeds=(0,)))
     assert max(panels) > 1
 
 

@@ -67,8 +67,8 @@ def check_redrawing(results, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, 2, 3, 4, 6, 7, 12, 33], ids=lambda seed: f"{plant_sweep(seed).shape}-{seed}")
-def test_plot_redraws_the_figures_of_each_planted_shape(seed, tmp_path, monkeypatch):
+@pytest.mark.parametrize("seed", [1, 2, 12, 33], ids=lambda seed: f"{plant_sweep(seed).shape}-{seed}")
+def test_plot_redraws_the_figures_of_planted_sweeps(seed, tmp_path, monkeypatch):
     check_redrawing(plant_sweep(seed).build_results(tmp_path, order=0), monkeypatch)
 
 

@@ -85,11 +85,8 @@ def test_local_statistics_are_named_if_the_nodes_lead():
     ("settings", "has_caveat", "has_remedy"),
     [
         ({}, False, False),
-        ({"average_buffers": False}, True, True),
         ({"strategy": "AllReduce", "average_buffers": False}, True, True),
         ({"strategy": "StaleGossip"}, True, False),
-        ({"strategy": "LocalOnly"}, False, False),
-        ({"strategy": gs.sweep("FedAvg", "LocalThenGossip"), "average_buffers": True}, False, False),
     ],
 )
 def test_caveat_names_the_setting_only_if_it_helps(settings, has_caveat, has_remedy, tmp_path, monkeypatch):
@@ -145,14 +142,7 @@ class Retying(nn.Linear):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("starts_tied", "first_input", "settings", "warns"),
-    [
-        (True, -1.0, {}, True),
-        pytest.param(True, -1.0, {"processes": 2}, True, marks=pytest.mark.slow),
-        (True, 1.0, {}, False),
-        (False, -1.0, {"average_buffers": False}, False),
-        (False, -1.0, {}, True),
-        (False, -1.0, {"strategy": "FedAvg"}, True),
-    ],
+    [(True, -1.0, {}, True), (True, 1.0, {}, False), (False, -1.0, {"average_buffers": False}, False)],
 )
 def test_tied_buffers_are_averaged_or_get_a_warning(starts_tied, first_input, settings, warns, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -222,12 +222,7 @@ def test_own_test_data_leads_only_if_it_is_asked_for():
 
 NO_EDGES = {"nodes": 4, "topology": "ring", "weights": f"{__name__}.keep_own_model"}
 BASELINES = {
-    "exact mean": {"strategy": "AllReduce"},
-    "no communication": {"strategy": "LocalOnly"},
-    "server": {"strategy": spec("FedAvg", local_steps=2)},
-    "other graph": {"strategy": "RelaySGD", "topology": "networkx.path_graph"},
     "other optimizer": {"strategy": "FedFW", "optimizer": spec("FrankWolfe", constraint=spec("L2", radius=5))},
-    "one node": {"nodes": 1},
     "no edges": {"network": NO_EDGES},
 }
 

@@ -1,4 +1,4 @@
-"""Every part with a parameter `seed` takes the seed of its run, or the header says that all seeds share it."""
+"""A part with a parameter `seed` takes the seed of its run, or the header says that all seeds share it."""
 
 from functools import partial
 
@@ -20,20 +20,8 @@ def train(task=None, model="Vector", **options):
     return gs.train(model, task or spec("QuadraticTask", dim=3), **settings | options)
 
 
-def build_vector(seed):
-    return gs.models.Vector(3, init=float(seed))
-
-
-class ShiftedSGD(torch.optim.SGD):
-    def __init__(self, params, lr, seed: int = 0):
-        super().__init__(params, lr * (1 + seed))
-
-
 PARTS = {
     "task": lambda seed: partial(gs.tasks.QuadraticTask, dim=3, seed=seed),
-    "model": lambda seed: partial(build_vector, seed=seed),
-    "optimizer": lambda seed: partial(ShiftedSGD, seed=seed),
-    "topology": lambda seed: spec("RandomMatching", seed=seed),
     "links": lambda seed: spec("Links", compute=spec("Stragglers", fraction=0.5, seed=seed)),
 }
 

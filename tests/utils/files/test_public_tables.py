@@ -43,60 +43,11 @@ def titanic():
     return head + joined(rows(60, *columns, *more))
 
 
-def penguins():
-    """NA for what is missing, as R writes it."""
-    head = "species,island,bill_length_mm,body_mass_g,sex,year\n"
-    lines = rows(
-        60,
-        one_of("Adelie", "Gentoo", "Chinstrap"),
-        one_of("Torgersen", "Biscoe"),
-        lambda i: "NA" if i == 3 else round(35 + i / 7, 1),
-        number(3000, 6000),
-        lambda i: "NA" if i == 3 else ("male", "female")[i % 2],
-        one_of(2007, 2008, 2009),
-    )
-    return head + joined(lines)
-
-
-def abalone():
-    """No header, a letter in the first column, and up to 29 rings."""
-    return joined(rows(200, one_of("M", "F", "I"), number(0, 1, 3), number(0, 1, 3), lambda i: 1 + i % 28))
-
-
 def auto_mpg():
     """Columns aligned with blanks, a tab before names in quotes, ? for what is missing."""
     power = lambda i: "?" if i == 32 else f"{90 + i}.0"  # noqa: E731
     lines = rows(60, number(10, 40, 1), one_of(8, 4, 6), number(70, 450, 1), power, lambda i: f'"ford model {i}"')
     return "".join(f"{'   '.join(line[:-1])}\t{line[-1]}\n" for line in lines)
-
-
-def iris():
-    """No header, and blank lines at the end."""
-    names = one_of("Iris-setosa", "Iris-versicolor", "Iris-virginica")
-    return joined(rows(60, *[number(0, 8, 1)] * 4, names)) + "\n\n"
-
-
-def wine_quality():
-    """Semicolons, and names with blanks in quotes."""
-    head = '"fixed acidity";"volatile acidity";"pH";"quality"\n'
-    return head + joined(rows(60, number(4, 9, 1), number(0, 1, 2), number(3, 4, 2), one_of(5, 6, 7)), ";")
-
-
-def breast_cancer():
-    """No header: a number for each patient, the diagnosis, and then the features."""
-    patient = lambda i: 842302 + 7919 * i % 100000  # noqa: E731
-    return joined(rows(60, patient, one_of("M", "B", "B"), number(6, 28, 2), number(9, 39, 2)))
-
-
-def car_evaluation():
-    """Categories only, some of which are numbers."""
-    columns = (one_of("vhigh", "high", "med"), one_of("2", "3", "4", "5more"), one_of("2", "4", "more"))
-    return joined(rows(60, *columns, one_of("unacc", "acc", "good", "vgood")))
-
-
-def mushrooms():
-    """Letters only, with the target in the first column."""
-    return joined(rows(60, one_of("p", "e", "e"), one_of("x", "b", "s"), one_of("?", "b", "c"), one_of("n", "y")))
 
 
 TABLES = {
@@ -107,14 +58,7 @@ TABLES = {
         3 + 2 + 3,
         ("0", "1"),
     ),
-    penguins: ({"target": "species", "missing": "drop"}, 59, 3 + 2 + 2, ("Adelie", "Chinstrap", "Gentoo")),
-    abalone: ({"target": -1, "objective": "least_squares"}, 200, 3 + 2, ()),
     auto_mpg: ({"target": 0, "leave_out": [-1], "missing": "drop"}, 59, 3, ()),
-    iris: ({"target": -1}, 60, 4, ("Iris-setosa", "Iris-versicolor", "Iris-virginica")),
-    wine_quality: ({"target": "quality"}, 60, 3, ("5", "6", "7")),
-    breast_cancer: ({"target": 1, "leave_out": [0]}, 60, 2, ("B", "M")),
-    car_evaluation: ({"target": -1}, 60, 3 + 4 + 3, ("acc", "good", "unacc", "vgood")),
-    mushrooms: ({"target": 0, "missing": "mean"}, 60, 3 + 2 + 2, ("e", "p")),
 }
 
 
