@@ -5,12 +5,14 @@ import http.client
 import http.server
 import multiprocessing
 import os
+import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import numpy as np
+import pytest
 import torch
 from torch.utils.data import Dataset
 
@@ -49,6 +51,32 @@ class Plain(Dataset):
         return ROWS[index]
 
 
+class SQLite(Plain):
+    def __init__(self, _):
+        with closing(sqlite3.connect("rows.db")) as database, database:
+            database.execute("CREATE TABLE rows (number, content)")
+            database.executemany("INSERT INTO rows VALUES (?, ?)", enumerate(map(bytes, ROWS)))
+
+    def open(self):
+        return sqlite3.connect("rows.db")
+
+    def fetch(self, database, index):
+        (content,) = database.execute("SELECT content FROM rows WHERE number = ?", [index]).fetchone()
+        return np.frombuffer(content, np.float32)
+
+
+class HDF5(Plain):
+    def __init__(self, _):
+        with pytest.importorskip("h5py").File("rows.h5", "w") as file:
+            file.create_dataset("rows", data=ROWS, chunks=(1, 6), compression="gzip")
+
+    def open(self):
+        return pytest.importorskip("h5py").File("rows.h5", rdcc_nbytes=0)["rows"]
+
+    def fetch(self, rows, index):
+        return rows[index]
+
+
 class ThreadPool(Plain):
     def open(self):
         return ThreadPoolExecutor(1)
@@ -64,6 +92,17 @@ class HTTP(Plain):
     def fetch(self, connection, index):
         connection.request("GET", f"/{index}")
         return np.frombuffer(connection.getresponse().read(), np.float32)
+
+
+class Session(HTTP):
+    """Creates its client at once, which connects at the first request."""
+
+    def __init__(self, place):
+        super().__init__(place)
+        self.client = self.open()
+
+    def __getitem__(self, index):
+        return self.check(index, self.fetch(self.client, index))
 
 
 @functools.cache

@@ -26,6 +26,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 LAYOUTS = {
     "workers": ({"num_workers": 2}, {}),
     "ranks": ({}, {"processes": 2}),
+    "jobs": ({}, {"jobs": 2, "seeds": [0, 1]}),
     "workers of ranks": ({"num_workers": 2}, {"processes": 2, "training_step": cross_entropy}),
 }
 
@@ -67,7 +68,16 @@ def count_readers(prefix):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "layout"), [(lazy.HTTP, "workers"), (lazy.ThreadPool, "workers of ranks")])
+@pytest.mark.parametrize(
+    ("kind", "layout"),
+    [
+        (lazy.HTTP, "workers"),
+        (lazy.SQLite, "jobs"),
+        (lazy.HDF5, "workers"),
+        (lazy.ThreadPool, "workers of ranks"),
+        (lazy.Session, "ranks"),
+    ],
+)
 def test_each_process_opens_its_own(kind, layout, port):
     loader, arguments = LAYOUTS[layout]
     runs, told = train(kind(port), loader, **arguments)
@@ -78,9 +88,10 @@ def test_each_process_opens_its_own(kind, layout, port):
 
 
 @pytest.mark.slow
-def test_second_call_gets_the_same_data_set(port):
+@pytest.mark.parametrize("as_task", [False, True])
+def test_second_call_gets_the_same_data_set(port, as_task):
     data = lazy.HTTP(port)
-    given = gs.tasks.DatasetTask(data)
+    given = gs.tasks.DatasetTask(data) if as_task else data
     (first,), _ = train(given, processes=2)
     assert vars(data) == {"place": port}
     (second,), told = train(given, processes=2, resume=True)

@@ -14,21 +14,10 @@ import gossipsim as gs
 from tests.clock.methods import METHODS, PAPERS_FOLDER, build_experiment, watch_passes
 
 DIGESTS = json.loads(Path(__file__).with_name("steps.json").read_text())
-CASES = [
-    "LocalThenGossip",
-    "GT-diging",
-    "GT-SARAH",
-    "FedBuff",
-    "DiLoCo, growing rounds",
-    "streaming DiLoCo",
-    "Scaffnew",
-    "random participation",
-    "AD-PSGD",
-    "SCAFFOLD, local epochs",
-    "MixesAfterGradient",
-    "ClosesIrregularly",
-    "TakesTurns",
-]
+ONE_STEP_PER_ROUND = ["LocalThenGossip", "LocalAndGossip", "GT-diging", "GT-atc", "EXTRA", "WritesRows"]
+"""They stand for all methods with their digest."""
+
+CASES = [*ONE_STEP_PER_ROUND, *(method for method in DIGESTS if DIGESTS[method] != DIGESTS["LocalThenGossip"])]
 TRACE = []
 
 

@@ -1,42 +1,17 @@
-"""Shipped experiments are not told that a setting has no effect. tests/docs checks the pages and the gallery."""
+"""No shipped experiment is told that one of its settings has no effect. tests/docs checks the pages and the gallery."""
 
 import pytest
 
 from gossipsim.experiments.builder.build import collect_warnings
 from gossipsim.experiments.builder.probe import probe
 from gossipsim.spec.config import plan
+from gossipsim.spec.config.shipped import list_builtin_experiments
 
+DOWNLOADED = ("mnist", "cifar", "shakespeare")
 WITH_OWN_DATA = [
-    "adpsgd",
-    "alie",
-    "beer",
-    "ceca",
-    "choco_sgd",
-    "clipped_gossip",
-    "demuon",
-    "digits_optimizers",
-    "digits_topologies",
-    "diloco",
-    "dqsfw",
-    "fdla",
-    "frankwolfe_jl",
-    "krum",
-    "language_topologies",
-    "lasso_baselines",
-    "matcha",
-    "matrix_completion_baselines",
-    "merging",
-    "motef",
-    "muloco",
-    "noloco",
-    "proxskip",
-    "pruning_tuning",
-    "quickstart",
-    "relaysgd",
-    "scaffold",
-    "slow_links",
-    "stragglers",
-    "teleportation",
+    name
+    for name, file in sorted(list_builtin_experiments().items())
+    if not any(dataset in file.read_text().lower() for dataset in DOWNLOADED)
 ]
 
 
