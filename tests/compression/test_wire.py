@@ -8,6 +8,7 @@ import torch
 
 import gossipsim as gs
 from gossipsim.compression import QSGD, Identity, LowRank, RandK, Sign, TopK, compress
+from gossipsim.compression.wire_format import has_fixed_payload
 from gossipsim.mixing.messages import Encoder
 
 SHAPES = [torch.Size([9, 7]), torch.Size([9]), torch.Size([4, 3, 3])]
@@ -48,6 +49,17 @@ def test_compressor_without_a_fixed_payload_warns_once_and_sends_rows():
         messages = [encode(Threshold(k=100), encoder=encoder)[1] for _ in range(2)]
     assert len(caught) == 1
     assert [message.payloads for message in messages] == [None, None]
+
+
+def test_compressor_with_slots_may_answer_any_name():
+    class Slotted:
+        __slots__ = ()
+        fixed_payload = True
+
+        def __getattr__(self, name):
+            return None
+
+    assert has_fixed_payload(Slotted())
 
 
 def test_false_declaration_of_a_fixed_payload_is_an_error():

@@ -8,6 +8,7 @@ import pytest
 
 from gossipsim.data.owner_files import read_pairs
 from gossipsim.network import edge_list
+from gossipsim.network.graph_files.libraries import detect_format
 from gossipsim.network.graph_files.measurements import read_file
 from gossipsim.utils.files.cells import decode_file, decode_text
 from gossipsim.utils.files.numbers import read_labeled_square
@@ -199,6 +200,11 @@ def test_whole_weights_need_no_header_if_a_sender_recurs(tmp_path):
 def test_format_is_detected_if_its_window_ends_within_a_character(padding, save):
     path = save(f"0 1:2\n1 2:3\n#{padding}{'あ' * 30_000}\n")
     assert read_tables({"path": path})["path"].features.toarray().tolist() == [[2, 0], [0, 3]]
+
+
+@pytest.mark.parametrize("padding", ["", " ", "  "])
+def test_format_of_a_graph_is_detected_if_its_window_ends_within_a_character(padding):
+    assert detect_format("a.txt", f'graph [\n{padding}label "{"あ" * 30_000}"\n]\n'.encode()) == "GML"
 
 
 @pytest.mark.parametrize(
