@@ -228,6 +228,7 @@ class Spectraplex(VectorSet, Scaled):
         is_finite = g.isfinite().all(1, keepdim=True)
         halves = g.where(is_finite, 0).view(-1, side, side) / 2  # LAPACK would raise for NaN
         vectors: Tensor = torch.linalg.eigh(halves + halves.mT).eigenvectors[:, :, :1]
+        vectors = _normalize_matrices(vectors)  # LAPACK's norm can be off by more than a projection tolerates
         return (vectors * vectors.mT * self.r).flatten(1).where(is_finite, math.nan)
 
     def support(self, g: Tensor) -> Tensor:

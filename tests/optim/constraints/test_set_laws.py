@@ -8,7 +8,7 @@ import pickle
 
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 DTYPES = st.sampled_from([torch.float32, torch.float64])
@@ -83,6 +83,7 @@ def test_projection_returns_the_nearest_feasible_point(subject, draw, kind, wher
 @pytest.mark.slow
 @settings(max_examples=10, deadline=None)
 @given(**CASES)
+@example(kind="normal", where=3, dtype=torch.float32, radius=1.0, seed=64)  # an eigenvector with an inexact norm
 def test_projection_keeps_feasible_points_bitwise(subject, draw, kind, where, dtype, radius, seed):
     one, shape = subject.scaled(radius), chosen(subject, where)
     vertices = [one.lmo(draw("normal", shape, dtype, seed + k)) for k in range(4)]
