@@ -15,6 +15,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import hypothesis
 import pytest
 import threadpoolctl
 from hypothesis.internal.conjecture import providers
@@ -34,6 +35,10 @@ os.environ["HF_HUB_ETAG_TIMEOUT"] = str(min(int(os.environ.get("HF_HUB_ETAG_TIME
 # Tests start many processes: without files in __pycache__, each would compile the package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+# Every run tries the same examples.
+hypothesis.settings.register_profile("seeded", derandomize=True, database=None, deadline=None)
+hypothesis.settings.load_profile("seeded")
 
 # Hypothesis would draw constants from all imported modules of the project, and has no setting against that. The
 # examples of a seed would then depend on the tests that ran before.
