@@ -113,8 +113,8 @@ def test_ranks_divides_each_cost_by_that_of_the_same_turn(monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("side", ["gossipsim", "ring"])
-def test_sides_of_ranks_run_under_torchrun(side: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("side", ["gossipsim", "ring", "DDP"])
+def test_each_side_of_ranks_runs_under_torchrun(side: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ranks, "subprocess", warm)
     cost = ranks._launch(2, side, "mlp", (2, 4))
     assert math.isfinite(cost.seconds)

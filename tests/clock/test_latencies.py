@@ -29,6 +29,7 @@ COMPARED = {
     "LTADMM",
     "MoTEF",
     "MultiGossip",
+    "NIDS",
     "OPAPC",
     "PowerSGD",
     "PushDIGing",
