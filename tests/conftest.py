@@ -68,6 +68,8 @@ WARNING_FILTERS = [
     "ignore::gossipsim.ExperimentWarning",
     # A worker of xdist has a thread that receives commands, and forked processes do not use it.
     "ignore:This process .* is multi-threaded:DeprecationWarning",
+    # Hypothesis asks the garbage collector who holds its generator, and gets no answer for frozen objects.
+    "ignore:It looks like `register_random` was passed an object",
 ]
 
 
