@@ -166,12 +166,12 @@ def single_thread_mode() -> Iterator[None]:
 @contextmanager
 def limit_threads() -> Iterator[None]:
     """The thread limit of :func:`single_thread_mode`, for frequent use."""
-    with use_threads(1), _find_thread_pools(len(sys.modules)).limit(limits=1, user_api="blas"):
+    with use_threads(1), _find_thread_pools(tuple(sys.modules)).limit(limits=1, user_api="blas"):
         yield
 
 
 @lru_cache(maxsize=1)
-def _find_thread_pools(module_count: int) -> ThreadpoolController:
+def _find_thread_pools(module_names: tuple[str, ...]) -> ThreadpoolController:
     """The search reads the memory map of the process, so it is repeated only after imports, which load libraries."""
     return ThreadpoolController()
 
