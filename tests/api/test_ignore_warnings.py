@@ -102,11 +102,12 @@ def test_names_come_back_from_forks(observe):
 
 
 @pytest.mark.slow
-def test_dry_run_follows_the_file(observe):
+@pytest.mark.parametrize("command", [["plan", "--no-time"], ["run", "--dry-run"]])
+def test_commands_follow_the_file(observe, command):
     config = observe(train)[0].config()
     for names, count in (([], 1), ([WRONG_POINT], 0)):
         Path("a.json").write_text(json.dumps(config | {"ignore_warnings": names}))
-        result = CliRunner().invoke(app, ["run", "--dry-run", "a.json"])
+        result = CliRunner().invoke(app, [*command, "a.json"])
         assert (result.exit_code, result.output.count(f"[{WRONG_POINT}]")) == (0, count)
 
 
@@ -132,7 +133,7 @@ def run_quickstart(**options):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
-@pytest.mark.parametrize("call", [train, overrun_loop])
+@pytest.mark.parametrize("call", [train, overrun_loop, run_quickstart])
 def test_an_unknown_name_gets_a_warning_with_the_nearest_one(call):
     with pytest.warns(gs.ExperimentWarning, match=rf"no warning is named 'wrong-point' \(did you mean '{WRONG_POINT}'"):
         call(ignore_warnings=["wrong-point"])

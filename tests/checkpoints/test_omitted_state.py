@@ -42,12 +42,12 @@ def assert_undisturbed(run, parts, stored=()):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", OF_TRAINING)
-def test_run_starts_again_if_its_checkpoint_omits_state_of_training(name, capsys):
+@pytest.mark.parametrize(("name", "processes"), [*((name, 1) for name in OF_TRAINING), ("state", 2)])
+def test_run_starts_again_if_its_checkpoint_omits_state_of_training(name, processes, capsys):
     parts = OF_TRAINING[name]
-    (advice,) = fail(parts, processes=1)
+    (advice,) = fail(parts, processes=processes)
     assert ".kept, so they cannot be continued" in advice
-    run, (warning, _) = record_warnings(parts, processes=1, on_error="raise")
+    run, (warning, _) = record_warnings(parts, processes=processes, on_error="raise")
     assert "resuming from" not in capsys.readouterr().out
     assert "starts again from step 0" in warning
     assert ".kept; keep such state in numbers and tensors, or define state_dict()" in warning
@@ -55,8 +55,9 @@ def test_run_starts_again_if_its_checkpoint_omits_state_of_training(name, capsys
 
 
 @pytest.mark.slow
-def test_omitted_state_of_a_callback_leaves_a_warning_in_the_result(capsys):
-    parts = OF_CALLBACKS["best model"]
+@pytest.mark.parametrize("name", OF_CALLBACKS)
+def test_omitted_state_of_a_callback_leaves_a_warning_in_the_result(name, capsys):
+    parts = OF_CALLBACKS[name]
     (advice,) = fail(parts, step=6)
     assert ".kept, so an interruption may change the result" in advice
     fail(parts)
@@ -67,8 +68,8 @@ def test_omitted_state_of_a_callback_leaves_a_warning_in_the_result(capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["path in a state_dict", "oracle with a state_dict", "constant set in a state_dict"])
-def test_saved_state_costs_no_checkpoint(name, capsys):
+@pytest.mark.parametrize("name", SAVED)
+def test_saved_state_and_logs_cost_no_checkpoint(name, capsys):
     assert fail(SAVED[name], step=9) == []
     run, messages = record_warnings(SAVED[name])
     assert "resuming from step 8" in capsys.readouterr().out
@@ -107,12 +108,24 @@ def test_resumed_run_keeps_the_warning_about_outside_state():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "before", "after"), [("entry of each node", 2, 1), ("late rows", 1, 2)])
+@pytest.mark.parametrize(
+    ("name", "before", "after"),
+    [
+        ("number", 1, 2),
+        ("entry of each node", 2, 1),
+        ("record", 1, 2),
+        ("path of a rank", 2, 1),
+        ("rows", 2, 2),
+        ("late rows", 1, 2),
+        ("rows in a state_dict", 2, 1),
+        ("list", 1, 2),
+    ],
+)
 def test_only_bound_state_needs_the_same_processes(name, before, after, capsys):
     parts = (UNBOUND | BOUND)[name]
     assert fail(parts, processes=before) == []
     run, messages = record_warnings(parts, processes=after)
-    if name in BOUND:
+    if name in BOUND and before != after:
         (warning,) = messages
         assert f".kept can only be restored with processes={before}" in warning
     else:
@@ -139,22 +152,23 @@ def test_callback_that_may_be_bound_continues_with_a_warning(capsys):
 
 
 @pytest.mark.slow
-def test_torchrun_job_starts_a_run_again_by_itself():
-    program = "train(OF_TRAINING['state'])"
+@pytest.mark.parametrize(("transport", "name"), [("gloo", "growing"), ("shared", "rows")])
+def test_torchrun_job_starts_a_run_again_by_itself(transport, name):
+    program = f"train((OF_TRAINING | BOUND)[{name!r}])"
     Path("train.py").write_text(f"from tests.checkpoints.stateful import *\nprint({program}.summary)")
-    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), "GOSSIPSIM_TRANSPORT": "gloo"}
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), "GOSSIPSIM_TRANSPORT": transport}
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "timeout": 200}
     warm.run([sys.executable, "train.py"], env=environment | {"GOSSIPSIM_FAULTS": "raise:node=0,step=10"}, **options)
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc_per_node=2"]
     job = warm.run([*torchrun, "train.py"], env=environment, **options)
     assert job.returncode == 0, job.stdout
     assert "starts again from step 0" in job.stdout
-    expected = train(OF_TRAINING["state"], name="undisturbed")
+    expected = train((OF_TRAINING | BOUND)[name], name="undisturbed")
     assert job.stdout.count(expected.summary["params_sha256"]) == 2
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["damping", "named tuples", "log of a callback"])
+@pytest.mark.parametrize("name", ["damping", "named tuples", "path", "log of a callback"])
 def test_finished_run_is_extended_only_with_its_whole_state(name, capsys):
     parts = (OF_TRAINING | OF_CALLBACKS | SAVED)[name]
     train(parts, steps=8)

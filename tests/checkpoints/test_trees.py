@@ -86,8 +86,10 @@ def _tree_of(node: int) -> Tree:
 
 
 @pytest.mark.slow
-def test_trees_are_readable_by_another_number_of_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+@pytest.mark.parametrize(("write", "read"), [(1, 7), (2, 3), (7, 1)])
+def test_trees_are_readable_by_any_number_of_processes(
+    write: int, read: int, way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(byte_transfer, "PIECE_BYTES", 7)
     folder = CheckpointFolder(tmp_path, "key")
 
@@ -98,7 +100,7 @@ def test_trees_are_readable_by_another_number_of_processes(tmp_path: Path, monke
             if world.rank == 0:
                 folder.write(Checkpoint(1, 1, PackedTrees.of([{"step": torch.ones(3)}]), states))
 
-    on_ranks(2, writes)
+    on_ranks(write, writes)
 
     def reads(transport: Transport) -> Any:
         world = World(NODES, transport)
@@ -107,7 +109,7 @@ def test_trees_are_readable_by_another_number_of_processes(tmp_path: Path, monke
         trees = scatter_state(world, checkpoint and checkpoint.nodes)
         return same(trees, [_tree_of(node) for node in world.hosted]) and same(shared, {"step": torch.ones(3)})
 
-    assert on_ranks(3, reads) == [True] * 3
+    assert on_ranks(read, reads) == [True] * read
 
 
 @pytest.mark.slow

@@ -57,6 +57,19 @@ class Residual(nn.Module):
         return self.head(nn.functional.relu(out, inplace=True).flatten(1))
 
 
+class WritesBehindAView(Residual):
+    def forward(self, x):
+        out = self.conv(x)
+        view = out.flatten(1)
+        out.relu_()
+        return self.head(view + self.norm(x).flatten(1))
+
+
+def make_groups(parameters):
+    first, *others = parameters
+    return torch.optim.SGD([{"params": others}, {"params": [first], "lr": 0.01}], lr=0.05, momentum=0.9)
+
+
 def train(data, engine="auto", model=Residual, **options):
     options = {"nodes": 4, "steps": 4, "eval_every": None, "overrides": {"trainer.params.dtype": "float64"}} | options
     (run,) = gs.train(
@@ -73,6 +86,9 @@ CASES = {
     "random transforms": lambda: {"data": Images(32), "batch_size": 4},
     "workers": lambda: {"data": DataLoader(Images(32), 4, shuffle=True, num_workers=2)},
     "unequal batches": lambda: {"data": DataLoader(Images(42), 4, shuffle=True), "augment": AUGMENT},
+    "groups": lambda: {"data": Images(32, int), "batch_size": 4, "optimizer": make_groups, "augment": AUGMENT},
+    "views": lambda: {"data": DataLoader(Images(32, int), 4, shuffle=True), "model": WritesBehindAView},
+    "gradient tracking": lambda: {"data": DataLoader(Images(42), 4), "strategy": gs.strategies.GradientTracking()},
 }
 
 
@@ -91,9 +107,10 @@ def test_loop_remains_for_own_generators_and_mostly_unequal_batches():
     assert "differ in size in most steps" in get_engine(train(DataLoader(Images(14), 4)))
 
 
-def test_stacked_nodes_continue_a_checkpoint():
+@pytest.mark.parametrize("writer", ["stacked", "loop"])
+def test_stacked_nodes_continue_a_checkpoint_of_either_engine(writer):
     settings = {"dtype": "float64", "optimizer": spec("torch.optim.AdamW", eps=1e-3)}
-    first, resumed = (start(IMAGES, BATCH_NORM, engine=engine, **settings)[0] for engine in ("stacked", "auto"))
+    first, resumed = (start(IMAGES, BATCH_NORM, engine=engine, **settings)[0] for engine in (writer, "auto"))
     first.descend()
     states = copy_states(first)
     resumed.load_state_dict(first.state_dict(), states)

@@ -195,6 +195,7 @@ def test_frank_wolfe_strategies_refuse_rules_that_need_the_objective():
     [
         (PGEXTRA, 200, {"constraint": constraints.L1(RADIUS)}, {"radius": RADIUS}, 0),
         (NIDS, 200, {"regularizer": regularizers.L1(WEIGHT)}, {"weight": WEIGHT}, 2),
+        (OPAPC, 250, {}, {}, 1),
     ],
 )
 def test_exact_methods_reach_the_optimum_of_cvxpy(strategy, steps, settings, problem, seed):
@@ -204,11 +205,15 @@ def test_exact_methods_reach_the_optimum_of_cvxpy(strategy, steps, settings, pro
 
 
 @pytest.mark.slow
-def test_dstofw_approaches_the_optimum_of_cvxpy():
-    lasso = Lasso(0)
-    run = lasso.minimize(DstoFW(), 300, constraint=constraints.L1(RADIUS), batch_size=20)
+@pytest.mark.parametrize(
+    ("strategy", "batch_size", "fraction", "seed"),
+    [(DstoFW, 20, 1e-3, 0), (FedFW, 10, 0.05, 2)],
+)
+def test_frank_wolfe_methods_approach_the_optimum_of_cvxpy(strategy, batch_size, fraction, seed):
+    lasso = Lasso(seed)
+    run = lasso.minimize(strategy(), 300, constraint=constraints.L1(RADIUS), batch_size=batch_size)
     best = lasso.loss(lasso.solve(radius=RADIUS))
-    assert -1e-9 < lasso.loss(run.parameters().mean(0)) - best < 1e-3 * (lasso.loss(X0[0]) - best)
+    assert -1e-9 < lasso.loss(run.parameters().mean(0)) - best < fraction * (lasso.loss(X0[0]) - best)
 
 
 class _Halved(constraints.L1):

@@ -1,6 +1,7 @@
 """A traced run has the bits of the loop, or continues in the loop."""
 
 import json
+from collections import ChainMap, UserList
 from dataclasses import dataclass
 from functools import partial
 from types import MappingProxyType
@@ -69,16 +70,7 @@ def assert_equal_runs(run, loop):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    [
-        "noise and an unused layer",
-        "batch norm and dropout",
-        "transformer with dropout",
-        "lstm",
-        "writes to new tensors",
-    ],
-)
+@pytest.mark.parametrize("name", NETWORKS)
 def test_a_traced_model_has_the_bits_of_the_loop(name, replays):
     run = train(NETWORKS[name])
     assert "; traced" in describe_engine(run)
@@ -89,7 +81,12 @@ def test_a_traced_model_has_the_bits_of_the_loop(name, replays):
 SETTINGS = {
     "short last batch": {"strategy": gs.strategies.FedAvg(local_epochs=1, participation=0.5), "nodes": 4},
     "gradients at other points": {"strategy": gs.strategies.GTSARAH(), "optimizer": "SGD"},
+    "tracking": {"strategy": "GradientTracking"},
     "closure": {"optimizer": partial(torch.optim.LBFGS, max_iter=2, lr=0.1)},
+    "clipping": {"overrides": {"optimizer.clip_grad_norm": 0.1}},
+    "bf16": {"overrides": {"trainer.params.precision": "bf16"}},
+    "whole shards": {"batch_size": None},
+    "independent": {"overrides": {"trainer.params.init": "independent"}},
 }
 
 
@@ -113,6 +110,11 @@ def test_processes_and_a_resumed_run_have_the_same_bits(replays):
     assert 0 < len(replays) < 6 * 4
 
 
+class Branching(Wide):
+    def forward(self, x):
+        return super().forward(x if x[0, 0] > 2 else -x)
+
+
 class Selecting(Wide):
     def forward(self, x):
         return super().forward(x - x[x > -2.5].mean())
@@ -128,6 +130,12 @@ class Packing(Recurrent):
         lengths = 5 - (x[:, 0, 0] > 2).long()
         _, h = self.layer(pack_padded_sequence(x, lengths, batch_first=True, enforce_sorted=False))
         return self.head(h.transpose(0, 1).flatten(1))
+
+
+class Splitting(Wide):
+    def forward(self, x):
+        first, second = torch.tensor_split(x, 4 + (x[:, 0].max() > 2.4).long()[None], dim=1)
+        return super().forward(torch.cat([second, first], 1))
 
 
 class Counting(Wide):
@@ -158,8 +166,10 @@ class Averages(Wide):
 
 UNTRACEABLE = {
     "changes the attributes": Network(Averages),
+    "reads the values": Network(Branching),
     "depends on values": Network(Selecting),
     "reads the values of a tensor": Network(Packing, SEQUENCES),
+    "reads the values of": Network(Splitting),
     "assigns to calls": Network(Counting),
     "without an operator": Network(WrapsWeight),
     "sparse": Network(lambda: nn.Sequential(nn.EmbeddingBag(11, 3, sparse=True)), NETWORKS["transformer"].inputs),
@@ -220,12 +230,14 @@ CHANGES = {
     "slot": lambda loss, built: setattr(loss.slots, "factor", 2.0),
     "dict": lambda loss, built: loss.settings.update(factor=2.0),
     "tensor": lambda loss, built: loss.weights.data[2].fill_(3.0),
+    "new tensor": lambda loss, built: setattr(loss, "weights", torch.tensor([1.0, 2.0, 3.0])),
     "tensor in a list": lambda loss, built: loss.entry.mul_(3.0),
     "array": lambda loss, built: loss.table.fill(2.0),
     "global": lambda loss, built: double_factor(),
     "hook": lambda loss, built: [model[0].weight.register_hook(torch.neg) for model in built],
     "module hook": lambda loss, built: [model[0].register_forward_hook(lambda _, x, y: -y) for model in built],
     "mode": lambda loss, built: [model[1].eval() for model in built],
+    "rate": lambda loss, built: [setattr(model[3], "p", 0.1) for model in built],
 }
 
 
@@ -267,15 +279,18 @@ def wrap_entries(wrap):
 
 
 HOLDERS = {
+    "attribute of a dict": lambda: (Options(), lambda options: setattr(options, "own", 2.0)),
     "class of a dict": lambda: (type("Own", (Options,), {})(), lambda options: setattr(type(options), "shared", 2.0)),
+    "UserList": lambda: (UserList([1.0]), lambda entries: entries.insert(0, 2.0)),
     "bytearray": lambda: (bytearray([1]), lambda entries: entries.insert(0, 2)),
+    "ChainMap": lambda: wrap_entries(ChainMap),
     "read-only view": lambda: wrap_entries(MappingProxyType),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", HOLDERS)
-def test_a_loss_sees_a_change_in_unusual_containers(name, replays):
+def test_a_loss_sees_a_change_in_any_kind_of_container(name, replays):
     def train_with_change(**options):
         holder, change = HOLDERS[name]()
 
@@ -313,6 +328,11 @@ def set_new_class_attribute():
     return lambda: getattr(cls, "factor", 1.0), lambda: setattr(cls, "factor", 2.0)
 
 
+def set_learning_rate():
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
+    return lambda: optimizer.param_groups[0]["lr"], lambda: optimizer.param_groups[0].update(lr=2.0)
+
+
 def set_computed_name():
     cls, name = type("Settings", (), {"factor": 1.0}), "factor"
     return lambda: getattr(cls, name), lambda: setattr(cls, name, 2.0)
@@ -321,7 +341,7 @@ def set_computed_name():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("prepare", "nodes"),
-    [(set_new_class_attribute, 4), (set_computed_name, 2)],
+    [(set_new_class_attribute, 4), (set_learning_rate, 4), (set_computed_name, 4), (set_computed_name, 2)],
 )
 def test_a_loss_sees_a_change_that_its_text_does_not_show(prepare, nodes, replays):
     def train_with_change(**options):
@@ -448,7 +468,7 @@ def test_the_number_of_traces_is_bounded(replays, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["own loss", "class weights"])
+@pytest.mark.parametrize("name", ["cat", "own loss", "class weights"])
 def test_traced_ghost_clipping_has_the_bits_of_the_plain_one(name, replays):
     options = {"privacy": {"noise_multiplier": 0.5, "max_grad_norm": 0.3, "seeded": True}}
     run = train(NETWORKS[name], **options)

@@ -224,6 +224,8 @@ REFUSALS = {
     "Teleportation": "requires reliable links",
     "GT-SARAH": "needs gradients on whole shards",
 }
+SURVIVORS = ["AllReduce", "DeFW", "DiLoCo", "SCAFFOLD", "Scaffnew", "exact diffusion", "push-sum"]
+"""They keep different kinds of state. The other tests use gradient tracking and plain gossip."""
 
 
 @pytest.mark.parametrize("name", REFUSALS)
@@ -233,7 +235,7 @@ def test_unsuitable_strategy_refuses(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["AllReduce", "SCAFFOLD"])
+@pytest.mark.parametrize("name", SURVIVORS)
 def test_strategy_survives_a_kill(job: Job, name: str) -> None:
     """The optimum moves by 1.4, and is far from 0, so a state that starts again from 0 would show as a jump."""
 
@@ -260,9 +262,9 @@ def test_strategy_survives_a_kill(job: Job, name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "place", "count"),
-    [(STOP, "step", 1), (KILL, "mean", 1)],
+    [(STOP, "step", 1), (KILL, "mean", 1), (KILL, "end", 3), (STOP, "close", 2)],
 )
-def test_survivors_finish_after_a_failure_in_a_step_or_a_mean(job: Job, number: int, place: str, count: int) -> None:
+def test_survivors_finish_after_a_failure_anywhere(job: Job, number: int, place: str, count: int) -> None:
     """Rank 0 fails, so the store is separate. The survivors' averaged models belong to the same steps."""
 
     def script(rank):
@@ -283,19 +285,21 @@ def test_survivors_finish_after_a_failure_in_a_step_or_a_mean(job: Job, number: 
 
     job.start_store()
     job.start(script)
-    optimum = TARGETS[1:].mean(axis=0)
+    optimum = TARGETS[int(place in ("step", "mean")) :].mean(axis=0)
     for output in job.finish(1, 2, 3):
         assert (output["steps"], output["stderr"]) == ([20, 20, STEPS, STEPS, STEPS], "")
         np.testing.assert_allclose(output["x"], optimum, atol=1e-4)
 
 
 @pytest.mark.slow
-def test_second_failure_during_a_regroup(job: Job) -> None:
+@pytest.mark.parametrize(("number", "place"), [(KILL, "connect_gloo"), (STOP, "GroupTransport")])
+def test_second_failure_during_a_regroup(job: Job, number: int, place: str) -> None:
     def script(rank):
         node = Node(rank, steps=STEPS)
         if rank == 1:
-            module = sys.modules["gossipsim.integrations.own_loop.elastic_team"]
-            module.connect_gloo = lambda *_, **__: signal_self(KILL)
+            setattr(
+                sys.modules["gossipsim.integrations.own_loop.elastic_team"], place, lambda *_, **__: signal_self(number)
+            )
         if rank == 3:
             fail_in_message(KILL, 10)
         return node.finish()
@@ -394,25 +398,28 @@ def test_joiner_has_exactly_a_neighbors_row_while_the_others_wait(job: Job) -> N
 
 
 @pytest.mark.slow
-def test_rank_that_wakes_up_joins_again(job: Job) -> None:
+@pytest.mark.parametrize("fault", ["frozen", "hung"])
+def test_rank_that_wakes_up_joins_again(job: Job, fault: str) -> None:
     def script(rank):
         node = Node(rank)
         node.take_steps(10)
         if rank == 2:
-            wait_until(lambda: job.has("noticed"))
+            signal_self(STOP) if fault == "frozen" else wait_until(lambda: job.has("noticed"))
             node.take_steps(2)
             job.mark("back", node.gossip.step)
         return _train_until_rank_returns(job, node)
 
     job.start(script)
     wait_until(lambda: job.has("noticed"))
+    job.send(2, signal.SIGCONT)
     assert_optimum(outputs := job.finish(0, 1, 2, 3), [0, 1, 2, 3])
     assert "rank 2 is gone" in outputs[0]["warnings"]
     assert "rank 2 has joined" in outputs[0]["warnings"]
 
 
 @pytest.mark.slow
-def test_second_job_on_the_port_is_refused_and_leaves_the_first_alone(job: Job) -> None:
+@pytest.mark.parametrize("size", [2, 3])
+def test_second_job_on_the_port_is_refused_and_leaves_the_first_alone(job: Job, size: int) -> None:
     def script(rank):
         node = Node(rank, steps=STEPS)
         node.take_steps(5)
@@ -431,8 +438,8 @@ def test_second_job_on_the_port_is_refused_and_leaves_the_first_alone(job: Job) 
     second.folder.mkdir()
     second.port = job.port
     try:
-        second.start(try_twice, range(3), size=3)
-        assert all(f"port {job.port}" in output["error"] for output in second.finish(*range(3), code=1))
+        second.start(try_twice, range(size), size=size)
+        assert all(f"port {job.port}" in output["error"] for output in second.finish(*range(size), code=1))
     finally:
         second.kill_all()
     job.mark("refused")
@@ -499,14 +506,14 @@ def test_file_store_and_a_restart_after_the_end(job: Job) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("number", "next_failure"), [(STOP, None), (KILL, "later")])
+@pytest.mark.parametrize(("number", "next_failure"), [(STOP, None), (KILL, "later"), (STOP, "at once")])
 def test_training_continues_without_the_store_until_a_rank_fails(job: Job, number: int, next_failure: Any) -> None:
     def script(rank):
         node = Node(rank, steps=STEPS)
         node.gossip.join()
         if rank == 3:
             job.send("store", number)
-        node.train_until(50)
+        node.train_until(1 if next_failure == "at once" else 50)
         if rank == 3 and next_failure:
             job.mark("failed")
             signal_self(KILL)
