@@ -68,7 +68,7 @@ STRATEGIES: dict[str, Any] = {
     "PowerSGD, 3 steps": {"class": "gossipsim.strategies.PowerSGD", "params": {"local_steps": 3}},
     "MoTEF": {
         "class": "gossipsim.strategies.MoTEF",
-        "params": {"compressor": {"class": "gossipsim.compression.TopK", "params": {"fraction": 0.3}}},
+        "params": {"compressor": {"class": "gossipsim.compression.TopK", "params": {"fraction": 0.3}}, "gamma": 0.2},
     },
     "CHOCO, mix first": {
         "class": "gossipsim.strategies.CHOCO",

@@ -112,7 +112,8 @@ class Links:
             `back` never return; nodes that join late have "leave": 0.
         churn: Random absences: {"leave": probability, "back": probability} per node and round, in addition to
             `absences`. All nodes are online in round 0. A round without any node online has no effect.
-        compute: Seconds for one batch through the model, or a model of :mod:`gossipsim.network.durations`.
+        compute: Seconds for one batch through the model, or a model of :mod:`gossipsim.network.durations`. It is
+            required if messages take time. 0 makes local steps free.
         latency: Latency of a message in seconds, or a model.
         bandwidth: Bandwidth of each direction of an edge in bytes per second, or a model. Messages of one node do not
             slow each other down.
@@ -240,6 +241,11 @@ class Links:
         return self.drops or self._has_absences
 
     @property
+    def lacks_compute(self) -> bool:
+        """Whether messages take simulated time, but the time of a step is not given. A subclass may have its own."""
+        return type(self).clock is Links.clock and bool(self.speed_models) and "compute" not in self.speed_models
+
+    @property
     def times_messages(self) -> bool:
         """Whether messages take simulated time."""
         return self._shared or self._latency is not None or self._bandwidth is not None
@@ -317,11 +323,6 @@ class Links:
                     "time-model",
                     f"{cause}, so even a complete graph is as fast as a ring; add `uplink` per node to compare graphs",
                 )
-        if self.times_messages and self._compute is None:
-            yield WarningText(
-                "time-model",
-                "local steps are free in simulated time; set `compute` to the seconds per gradient, or to 0",
-            )
         for parameter in ("uplink", "downlink"):
             if parameter in self._find_edge_tables():
                 yield WarningText(
@@ -373,7 +374,10 @@ class Links:
             for parameter, table in self._select_server_tables().items():
                 models[parameter] = TableWithServer(parameter, table, site, nodes)
         of_edges = (models.get("latency"), models.get("bandwidth"), self._uplink, self._downlink)
-        return Clock(nodes, seed, self._compute, *of_edges, self._server, overlaps=self._overlap)
+        compute = self._compute
+        if type(compute) is Constant and compute.value == 0:
+            compute = None  # steps that take no time cannot order events, so chance does
+        return Clock(nodes, seed, compute, *of_edges, self._server, overlaps=self._overlap)
 
     def present(self, round: int, nodes: int, seed: int) -> Mask | None:  # noqa: A002  the protocol's name
         """Mask (N,) of the nodes that are online in a round; None if all always are."""

@@ -4,7 +4,7 @@ Every node computes one gradient after the other, and none waits for another. Ei
 neighbor whenever its gradient is ready, or exchanges are events of their own, which each node starts at the ticks of a
 Poisson clock. A tick at which one of the two nodes is still in an exchange is skipped.
 
-Without simulated computing times, gradients take independent exponential times with the mean 1. So each event belongs
+Without links, or with `compute=0`, gradients take independent exponential times with the mean 1. So each event belongs
 to any node with equal probability: the one with the smallest of N uniform numbers. Its partner is its neighbor with the
 smallest number.
 

@@ -73,7 +73,7 @@ class CHOCO:
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
         has_own_round = type(self).round is not CHOCO.round or is_wrapped(self, nodes)
-        self._gossip.init(nodes, "CHOCO", has_own_round=has_own_round, needs_gamma=True)
+        self._gossip.init(nodes, "CHOCO", has_own_round=has_own_round)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         nodes.repeat(nodes.descend, steps_of(self.local_steps, mix.round))

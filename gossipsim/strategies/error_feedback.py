@@ -20,16 +20,6 @@ Gamma = Fraction | Formula | ByRound | None
 NEEDS = frozenset({"connected", "doubly_stochastic", "symmetric", "static", "reliable"})
 
 
-def default_gamma(delta: float) -> float:
-    """The consensus step size for a compressor with the contraction delta.
-
-    It solves E(1 - gamma beta T)^2 = 1 for beta = ||I - W||_2 = 2, the largest possible. T is the number of rounds
-    between two messages about an entry, geometric with mean 1/delta as RandK's are. That gives 1 without compression,
-    and half of delta if that is small.
-    """
-    return delta / (2 - delta)
-
-
 def require_contraction(compressor: Compressor, d: int, shapes: Sequence[torch.Size], method: str) -> float:
     """The contraction delta for rows of length d. Raises ValueError unless it is positive."""
     delta = compressor.contraction(d, shapes)
@@ -41,11 +31,11 @@ def require_contraction(compressor: Compressor, d: int, shapes: Sequence[torch.S
     return delta
 
 
-def require_gamma(gamma: Gamma, delta: float, nodes: int) -> None:
-    """Raises ValueError if CHOCO lacks a gamma that matters. A gamma that is safe for every row hardly mixes them."""
+def require_gamma(gamma: Gamma, delta: float, nodes: int, method: str) -> None:
+    """Raises ValueError if a gamma that matters is missing. A gamma that is safe for every row hardly mixes them."""
     if gamma is None and delta < 1 and nodes > 1:
         raise ValueError(
-            "CHOCO with a compressor needs gamma, its consensus step size; set it, or tune it between 0.03 and 1: "
+            f"{method} with a compressor needs gamma, its consensus step size; set it, or tune it between 0.03 and 1: "
             "0.1 suits the top 1% of the entries, and 1 suits 8 bits"
         )
 
@@ -66,20 +56,17 @@ class ErrorFeedback:
                 "compressor must have encode, decode, nbytes, contraction and unbiased, such as "
                 f'{{"class": "gossipsim.compression.TopK", "params": {{"fraction": 0.01}}}}; got {compressor!r}'
             )
-        self.compressor, self._gamma, self._default = compressor, gamma, 0.0
+        self.compressor, self._gamma = compressor, gamma
 
-    def init(self, nodes: Nodes, method: str, *, has_own_round: bool = True, needs_gamma: bool = False) -> None:
-        """Computes the default of gamma. Raises ValueError if the compressor is not a contraction.
+    def init(self, nodes: Nodes, method: str, *, has_own_round: bool = True) -> None:
+        """Raises ValueError if the compressor is not a contraction, or if it is lossy and gamma is missing.
 
         Args:
             has_own_round: Whether the round is the user's. Noticing its writes takes another matrix of rows.
-            needs_gamma: Whether a missing gamma is an error, unless the compressor loses nothing.
         """
         self._has_own_round = has_own_round
         delta = require_contraction(self.compressor, nodes.X.shape[1], nodes.shapes, method)
-        if needs_gamma:
-            require_gamma(self._gamma, delta, len(nodes.acting))
-        self._default = default_gamma(delta)
+        require_gamma(self._gamma, delta, len(nodes.acting), method)
 
     @contextmanager
     def within_built_in_round(self, nodes: Nodes, *prefixes: str) -> Iterator[None]:
@@ -123,7 +110,7 @@ class ErrorFeedback:
 
     def pull(self, nodes: Nodes, mix: Mix, X: torch.Tensor, prefix: str = "") -> None:
         """X += gamma (W - I) Xhat, without communication."""
-        gamma = self._default if self._gamma is None else eval_fraction(self._gamma, mix.round, "gamma")
+        gamma = 1.0 if self._gamma is None else eval_fraction(self._gamma, mix.round, "gamma")
         if _needs_wider_sum(nodes):
             self._follow_writes(nodes, prefix)
             disagreement = _provide_disagreement(nodes, prefix)

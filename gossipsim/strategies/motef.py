@@ -32,9 +32,12 @@ class MoTEF:
 
     Args:
         compressor: Compressor Q, a contraction. Default: no compression.
-        gamma: Consensus step size: a number, a formula or a function of the round. Default: delta/(2 - delta),
-            for the contraction delta of the compressor.
+        gamma: Consensus step size: a number, a formula or a function of the round. It is required, unless the
+            compressor loses nothing; the default is then 1.
         momentum: Momentum mu of the tracked gradients. 0 is BEER.
+
+    Raises:
+        ValueError: in `init`, if the compressor is not a contraction, or if gamma is missing.
     """
 
     plain_steps = True  # it has a momentum of its own

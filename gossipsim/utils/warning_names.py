@@ -52,9 +52,6 @@ WARNINGS = {
     "method-variant": Explanation(
         "These parts do not form the published method.", "Use the parts that the message names, or report a variant."
     ),
-    "default-step-size": Explanation(
-        "The default `gamma` of `MoTEF` hardly mixes the nodes in this run.", "Set it, or tune it."
-    ),
     "unstable-step": Explanation(
         "The step size or the mixing weights are outside the stable range.",
         "Take smaller steps, or use `Lazy` weights.",

@@ -143,7 +143,8 @@ def test_links_follow_the_clients(names, labels):
     frame = pd.DataFrame(latency, labels, labels).iloc[ORDER, ORDER]
     options = {"partition": dict(zip(names, SHARDS, strict=True)), "mixing": W}
     by_name, by_position = (
-        train(links=gs.network.Links(latency=gs.network.PerEdge(table)), **options) for table in (frame, latency)
+        train(links=gs.network.Links(compute=0, latency=gs.network.PerEdge(table)), **options)
+        for table in (frame, latency)
     )
     assert by_name.last["sim_time"] == by_position.last["sim_time"] < 50
 

@@ -70,15 +70,16 @@ def test_rate_of_the_first_step(options, label, lr):
     assert (run.labels["optimizer"], run.spec["optimizer"]["params"]["lr"]) == (label, lr)
 
 
-def test_choco_needs_gamma_if_its_compressor_loses_anything():
-    def run_choco(compressor, **options):
-        strategy = gs.strategies.CHOCO(compressor)
+@pytest.mark.parametrize("name", ["CHOCO", "MoTEF"])
+def test_error_feedback_needs_gamma_if_its_compressor_loses_anything(name):
+    def run_with(compressor, **options):
+        strategy = getattr(gs.strategies, name)(compressor)
         return gs.train("LogisticRegression", "DigitsSupervisedTask", strategy=strategy, steps=1, **options).runs[0]
 
-    with pytest.raises(gs.ConfigError, match="strategy: CHOCO with a compressor needs gamma"):
-        run_choco(gs.compression.TopK(0.01))
-    assert run_choco(gs.compression.TopK(0.01), nodes=1).status == "complete"
-    assert run_choco(gs.compression.Identity(), nodes=2).status == "complete"
+    with pytest.raises(gs.ConfigError, match=f"strategy: {name} with a compressor needs gamma"):
+        run_with(gs.compression.TopK(0.01))
+    assert run_with(gs.compression.TopK(0.01), nodes=1).status == "complete"
+    assert run_with(gs.compression.Identity(), nodes=2).status == "complete"
 
 
 def minimize(**options):

@@ -151,14 +151,6 @@ def test_directed_graph_leads_to_push_sum(strategy, expected):
     assert run.last["step"] == 2
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("gamma", "steps", "warns"), [(None, 14, True), (None, 16, False), (0.01, 14, False)])
-def test_default_gamma_that_cannot_mix_is_named(gamma, steps, warns):
-    strategy = partial(gs.strategies.MoTEF, compressor=gs.compression.Sign(), gamma=gamma)  # by default, 1/15 for d = 8
-    _, told = train(build_model(), strategy=strategy, steps=steps)
-    assert ("tune gamma" in told) == warns
-
-
 class TaskWithUnnamedMetric(gs.tasks.DigitsSupervisedTask):
     def metrics_fn(self, logits, labels):
         return 0.5

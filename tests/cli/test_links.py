@@ -114,13 +114,13 @@ def test_link_errors_are_one_line_each(name: str, place: Workplace) -> None:
 @pytest.mark.slow
 def test_links_can_be_swept(place: Workplace) -> None:
     """Of a parameter, of the whole with and without, and from the command line."""
-    swept = _with_links(latency=0.5) | {"grid": {"network.links.params.drop": [0, 0.1, 0.3]}}
+    swept = _with_links(compute=0, latency=0.5) | {"grid": {"network.links.params.drop": [0, 0.1, 0.3]}}
     outcome = place.run(swept)
     assert outcome.code == 0, outcome
     assert [record["swept"] for record in place.records()] == [
         {"network.links.params.drop": drop} for drop in (0, 0.1, 0.3)
     ]
-    links = {"class": CLASS, "params": {"drop": 0.5, "latency": 0.5}, "name": "lossy"}
+    links = {"class": CLASS, "params": {"drop": 0.5, "compute": 0, "latency": 0.5}, "name": "lossy"}
     outcome = place.run(config(name="whole", grid={"network.links": [None, links]}), "--new")
     assert outcome.code == 0, outcome
     assert [record["cell"] for record in place.records(2)] == ["links=lossy", "links=null"]

@@ -72,6 +72,15 @@ def train(links, clients=SITES, **options):
         return gs.train(torch.nn.Linear(4, 2), data, links=links, **options).runs[0]
 
 
+@pytest.mark.slow
+def test_all_nodes_take_part_in_events_if_steps_are_free():
+    parameters = []
+    for links in (Links(compute=0), None):
+        torch.manual_seed(0)
+        parameters.append(train(links, strategy="ADPSGD").parameters())
+    np.testing.assert_array_equal(*parameters)
+
+
 def draw_table(rng, low, high):
     return pd.DataFrame(rng.uniform(low, high, (N, N)), SITES, SITES).mask(np.eye(N, dtype=bool))
 
@@ -315,13 +324,17 @@ def test_labels_of_traces_frames_and_gml_are_names():
 
 @pytest.mark.slow
 def test_server_can_stand_at_a_site_without_a_node():
-    run = train(Links(latency=PerEdge(DISTANCES), server="Kiel"), SITES[:3], strategy=gs.strategies.LocalSGD(1))
+    run = train(
+        Links(compute=0, latency=PerEdge(DISTANCES), server="Kiel"), SITES[:3], strategy=gs.strategies.LocalSGD(1)
+    )
     assert run.last["sim_time"] == ROUNDS * 2 * 4 / 8
 
 
 @pytest.mark.slow
 def test_array_with_an_empty_diagonal_trains():
-    assert train(Links(latency=PerEdge(NEIGHBORS.to_numpy())), topology="path").last["sim_time"] == ROUNDS / 8
+    assert (
+        train(Links(compute=0, latency=PerEdge(NEIGHBORS.to_numpy())), topology="path").last["sim_time"] == ROUNDS / 8
+    )
 
 
 @pytest.mark.parametrize(
@@ -338,7 +351,7 @@ def test_array_with_an_empty_diagonal_trains():
 )
 def test_missing_name_or_pair_is_an_error_before_training(table, options, message):
     with pytest.raises(gs.ConfigError, match=message):
-        train(Links(latency=PerEdge(table)), **options)
+        train(Links(compute=0, latency=PerEdge(table)), **options)
 
 
 @pytest.mark.parametrize("server", ["Köln", N])

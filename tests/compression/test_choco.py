@@ -152,7 +152,7 @@ def test_mixing_first_changes_the_order_but_not_the_cost(dtype: str, tolerance: 
     for mix_first in (False, True):
         choco = {"compressor": spec, "gamma": gamma, "local_steps": 2, "mix_first": mix_first}
         config = _config(tmp_path, "star", choco, steps=10, dtype=dtype)
-        config["network"]["links"] = helpers.spec("Links", latency=0.01, bandwidth=1000)
+        config["network"]["links"] = helpers.spec("Links", compute=0, latency=0.01, bandwidth=1000)
         (run,) = gossipsim.run(config).runs
         assert np.abs(run.parameters() - _recursion("top 4", "star", gamma, 5, 2, mix_first)[-1]).max() <= tolerance
         costs.append((run.last["bytes_sent"], run.last["sim_time"]))

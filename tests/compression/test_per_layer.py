@@ -192,7 +192,7 @@ def make_config(strategy: str, **params):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("law", "strategy", "params"),
-    [(testing.resume, "MoTEF", {"compressor": PER_LAYER}), (testing.traffic, "MoTEF", {"compressor": PER_LAYER})],
+    [(law, "MoTEF", {"compressor": PER_LAYER, "gamma": 0.2}) for law in (testing.resume, testing.traffic)],
 )
 def test_runs_satisfy_the_laws(law, strategy, params):
     law(make_config(strategy, **params))

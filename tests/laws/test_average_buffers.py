@@ -30,7 +30,7 @@ STATISTICS_BYTES = 2 * 3 * 8  # three means and three variances, without the cou
 INPUTS = torch.randn(24, 64, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 LABELS = torch.arange(24) % 10
 SHARDS = torch.arange(24).view(NODES, -1).tolist()
-LOSSY = spec("gossipsim.network.Links", drop=0.3, churn={"leave": 0.2, "back": 0.5}, latency=0.1)
+LOSSY = spec("gossipsim.network.Links", drop=0.3, churn={"leave": 0.2, "back": 0.5}, compute=0, latency=0.1)
 
 
 @pytest.fixture(autouse=True)
@@ -190,7 +190,7 @@ def test_absent_node_keeps_its_buffers(strategy):
 
 @pytest.mark.slow
 def test_buffers_travel_uncompressed_and_take_the_time_of_their_bytes():
-    links = gs.network.Links(latency=0.5, bandwidth=1e4)
+    links = gs.network.Links(compute=0, latency=0.5, bandwidth=1e4)
     local, averaged = train(average_buffers=gs.sweep(False, True), compression="Sign", links=links, steps=1).runs
     assert averaged.last["bytes_sent"] - local.last["bytes_sent"] == 8 * STATISTICS_BYTES
     assert averaged.last["sim_time"] - local.last["sim_time"] == pytest.approx(STATISTICS_BYTES / 1e4)
@@ -212,7 +212,7 @@ def test_buffers_add_no_latency_and_no_wait_for_stragglers(strategy):
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "PushSum", spec("AllReduce", collective="ring")])
 def test_forecasts_include_the_buffers(strategy):
-    content = configure(strategy, links=spec("gossipsim.network.Links", latency=0.5, uplink=1e3))
+    content = configure(strategy, links=spec("gossipsim.network.Links", compute=0, latency=0.5, uplink=1e3))
     last = gs.run(content).runs[0].last
     parts = parts_of(content)
     forecast = forecast_run(parts.objects, parts.facts, 1)

@@ -53,7 +53,7 @@ STRATEGIES = {
     **{name: {} for name in PLAIN_STRATEGIES.split()},
     **{name: {"local_steps": 2} for name in ("DiLoCo", "FedAvg", "KGT", "LTADMM", "SCAFFOLD", "StreamingDiLoCo")},
     "CHOCO": {"compressor": TOP_K, "gamma": 0.2},
-    "MoTEF": {"compressor": TOP_K},
+    "MoTEF": {"compressor": TOP_K, "gamma": 0.2},
     "ClippedGossip": {"radius": 0.1, "local_steps": 2},
     "Scaffnew": {"probability": 0.6},
     "GradientTracking/sarah": {"sarah": 3},

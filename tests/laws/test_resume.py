@@ -152,7 +152,7 @@ def test_relative_target_survives_resume() -> None:
 @pytest.mark.slow
 def test_networks_resume_with_clock_drops_and_absences() -> None:
     durations = {"compute": {"class": "gossipsim.network.durations.LogNormal", "params": {"median": 1.0, "sigma": 0.5}}}
-    links = {"drop": 0.2, "churn": {"leave": 0.2, "back": 0.5}, "latency": 0.01}
+    links = {"drop": 0.2, "churn": {"leave": 0.2, "back": 0.5}, "compute": 0, "latency": 0.01}
     config = experiment(CNN, "3 local steps", nodes=4, batch_size=4)
     config["network"]["links"] = {"class": "gossipsim.network.Links", "params": links}
     assert testing.resume(config) == 3

@@ -261,11 +261,6 @@ def test_unshared_bandwidth_warns_unless_the_graph_is_as_sparse_as_a_ring():
     assert "complete graph is as fast as a ring" in text
 
 
-def test_free_steps_get_a_warning():
-    (text,) = cautions(Links(latency=0.1))
-    assert "steps are free" in text
-
-
 def test_cautions_name_the_sums_that_drops_change():
     one_sided = {"drop": 0.1, "symmetric": False}
     assert cautions(Links(drop=0.1, churn={"leave": 0.1, "back": 0.1})) == []

@@ -196,7 +196,7 @@ def test_weights_are_restricted_to_awake_nodes() -> None:
 def test_simulated_time_of_a_server_with_partial_participation(tmp_path: Path) -> None:
     """Those who are drawn begin when the server is done with the last round, and it waits for the slowest of them."""
     seconds, latency, size = np.array([1.0, 2.0, 1.0, 5.0, 3.0]), 0.25, D * 8 / 96.0
-    links = {"class": "gossipsim.network.Links", "params": {"latency": latency, "bandwidth": 96.0}}
+    links = {"class": "gossipsim.network.Links", "params": {"compute": 0, "latency": latency, "bandwidth": 96.0}}
     compute = {"class": "gossipsim.network.durations.PerNode", "params": {"values": seconds.tolist()}}
     links["params"]["compute"] = compute
     now, free = 0.0, np.zeros(N)

@@ -227,7 +227,10 @@ def test_reliable_links_do_not_change_the_result(problem: str, tmp_path: Path) -
     plain = testing.fingerprint(run(config(problem, "GradientTracking"), tmp_path / "plain"))
     still = testing.fingerprint(run(config(problem, "GradientTracking", {"drop": 0.0}), tmp_path / "still"))
     assert still == plain
-    timed = run(config(problem, "GradientTracking", {"latency": 1.0, "churn": {"leave": 0, "back": 1}}), tmp_path / "t")
+    timed = run(
+        config(problem, "GradientTracking", {"compute": 0, "latency": 1.0, "churn": {"leave": 0, "back": 1}}),
+        tmp_path / "t",
+    )
     assert testing.fingerprint(timed)["params_sha256"] == plain["params_sha256"]
     assert testing.fingerprint(timed)["steps.jsonl"] == plain["steps.jsonl"]
     assert all("sim_time" in record for record in timed.history)

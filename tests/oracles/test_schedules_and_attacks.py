@@ -53,7 +53,9 @@ def test_phases_gamma_and_merge_with_their_planned_traffic() -> None:
     X = 0 * C
     for t, W in enumerate(np.repeat([(EYE + ring(N)) / 2, EYE, ALL], 2, axis=0)):
         X = (EYE + (1 - t / STEPS) * (W - EYE)) @ (X - LR * (X - C))
-    experiment = small(trainer={"merge": True}, topology=PHASES, links=spec("gossipsim.network.Links", latency=1.0))
+    experiment = small(
+        trainer={"merge": True}, topology=PHASES, links=spec("gossipsim.network.Links", compute=0, latency=1.0)
+    )
     np.testing.assert_allclose(final(experiment), X, atol=1e-14)
     run, parts = ran(experiment), parts_of(experiment)
     np.testing.assert_allclose(run.parameters(), ALL @ X, atol=1e-14)

@@ -13,9 +13,9 @@ from tests.helpers import config, spec
 
 N, ROUNDS, DIM = 16, 8, 10
 ROW = 8 * DIM
-NARROW = {"uplink": float(ROW)}
+NARROW = {"compute": 0, "uplink": float(ROW)}
 """A row takes a second; nothing else takes time."""
-FAR = {"latency": 1.0, "overlap": True}
+FAR = {"compute": 0, "latency": 1.0, "overlap": True}
 FAST = {"compute": 1.0, "latency": 1e-4, "uplink": 1e4 * ROW}
 D_PSGD = "gossipsim.strategies.LocalAndGossip"
 
@@ -100,7 +100,7 @@ def test_a_straggler_holds_up_everyone_but_ad_psgd() -> None:
 @pytest.mark.slow
 def test_ad_psgd_blocks_nobody() -> None:
     """Each node takes a step and waits for one answer; without overlap also for what others ask it."""
-    links = {"compute": 1.0} | FAR
+    links = FAR | {"compute": 1.0}
     assert seconds("gossipsim.strategies.ADPSGD", links) == 2
     assert seconds("gossipsim.strategies.ADPSGD", links | {"overlap": False}) > 2.5
 

@@ -97,7 +97,7 @@ SHARED = {
     "links": [
         {"links": gs.network.Links(drop=0.5)},
         {"links": gs.network.Links(absences=[{"nodes": [0, 1], "leave": 0, "back": 2}])},
-        {"links": gs.network.Links(latency=0.5)},
+        {"links": gs.network.Links(compute=0, latency=0.5)},
         {"links": gs.network.Links(compute=0.5)},
     ],
     "budget": [{"budget": {"bytes_sent": 500}}],

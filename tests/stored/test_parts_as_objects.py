@@ -49,7 +49,12 @@ FURTHER = {
     "gossipsim.network.durations.Stragglers": {"nodes": [1]},
     "gossipsim.compression.TopK": {"k": 2},
     "gossipsim.compression.RandK": {"k": 2},
-    "gossipsim.network.Links": {"drop": 0.1, "latency": LogNormal(0.2, 0.3), "churn": {"leave": 0.1, "back": 0.2}},
+    "gossipsim.network.Links": {
+        "drop": 0.1,
+        "compute": 0,
+        "latency": LogNormal(0.2, 0.3),
+        "churn": {"leave": 0.1, "back": 0.2},
+    },
 }
 
 

@@ -370,8 +370,8 @@ class Decentralized:
         saved["node"] = [f"{state['rank']} of {state['nodes']}"]
         current = self._settings | {"node": [f"{self.rank} of {self.nodes}"]}
         for name in saved.keys() & _PARTS:
-            # Early names of objects can lack arguments, and up to 0.8.0, CHOCO could run without a gamma.
-            lacks_gamma = saved[name][0].startswith("CHOCO(") and "gamma=" not in saved[name][0]
+            # Early names of objects can lack arguments, and earlier versions had a default for gamma.
+            lacks_gamma = saved[name][0].startswith(("CHOCO(", "MoTEF(", "BEER(")) and "gamma=" not in saved[name][0]
             if ("format" not in state or lacks_gamma) and not contradicts(saved[name][0], current[name][0]):
                 del saved[name]
         if differences := list(find_differences(saved, current)):

@@ -13,7 +13,7 @@ from gossipsim.spec.config import ConfigError, Issue
 from gossipsim.spec.config.origins import BuildErrors, abbreviate_names, config_errors_at
 from gossipsim.spec.formulas import eval_fraction
 from gossipsim.strategies import CHOCO, DecentLaM, DmSGD, MoTEF, QGDSGDm
-from gossipsim.strategies.error_feedback import default_gamma, require_contraction, require_gamma
+from gossipsim.strategies.error_feedback import require_contraction, require_gamma
 from gossipsim.strategies.named import COMPANIONS
 from gossipsim.strategies.round_lengths import rounds_within
 from gossipsim.trainers.algorithm.algorithm import Algorithm
@@ -117,9 +117,8 @@ def _check_contraction(algorithm: Algorithm, optimizer: OptimizerFacts) -> None:
                 delta = require_contraction(strategy._gossip.compressor, width, shapes, type(strategy).__name__)
         except ConfigError as error:
             raise ConfigError([replace(issue, kind=NO_CONTRACTION) for issue in error.issues]) from error.__cause__
-        if isinstance(strategy, CHOCO):
-            with config_errors_at("strategy"):
-                require_gamma(strategy.gamma, delta, algorithm.nodes)
+        with config_errors_at("strategy"):
+            require_gamma(strategy.gamma, delta, algorithm.nodes, type(strategy).__name__)
 
 
 def _check_restriction(algorithm: Algorithm, optimizer: OptimizerFacts) -> None:
@@ -172,7 +171,6 @@ def warn_algorithm(
             *_warn_two_momenta(algorithm, optimizer),
             *warn_constraints(algorithm, optimizer),
             *_warn_unstable_weights(algorithm),
-            *_warn_small_gamma(algorithm, optimizer),
             *warn_attacks_and_defenses(algorithm),
         ]
 
@@ -312,23 +310,6 @@ def _warn_unstable_weights(algorithm: Algorithm) -> Iterator[Issue]:
             f"lambda_min of W is {lambda_min:.4g}, and {algorithm.name} diverges with small steps below {bound:.4g}; "
             "gossipsim.network.Lazy lifts it",
             name="unstable-step",
-        )
-
-
-def _warn_small_gamma(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterator[Issue]:
-    """A default consensus step size with which all rounds together mix less than one round of plain gossip."""
-    strategy, compressor = algorithm.strategy, algorithm.claims.compressor
-    has_default = isinstance(strategy, MoTEF) and strategy.gamma is None
-    if not has_default or compressor is None or algorithm.nodes == 1 or not algorithm.rounds:
-        return
-    shapes = optimizer.shared_shapes
-    gamma = default_gamma(compressor.contraction(sum(shape.numel() for shape in shapes), shapes))
-    if 0 < gamma * algorithm.rounds < 1:
-        yield Issue.at(
-            "strategy",
-            f"the default gamma of {gamma:.2g} is safe for the compressor's worst case, but hardly mixes the nodes in "
-            f"{algorithm.rounds} rounds; tune gamma",
-            name="default-step-size",
         )
 
 

@@ -8,7 +8,7 @@ import numpy as np
 
 from gossipsim.network import Clock, Collective, Links
 from gossipsim.spec.config import Issue
-from gossipsim.spec.config.origins import config_errors_at
+from gossipsim.spec.config.origins import config_error, config_errors_at
 from gossipsim.strategies import Claims
 from gossipsim.trainers.algorithm.algorithm import Algorithm
 from gossipsim.trainers.algorithm.building import network_errors
@@ -28,6 +28,12 @@ def check_links(algorithm: Algorithm) -> None:
         elif algorithm.claims.over != "none" and clock is not None:
             claims = _find_claims(algorithm)
             _try_mean(algorithm, clock, "server" if _has_server(claims) else claims.collective)
+    communicates = algorithm.nodes > 1 and algorithm.claims.over != "none"
+    if communicates and isinstance(links, Links) and links.lacks_compute:
+        raise config_error(
+            "network.links",
+            "simulated time needs `compute`; set it to the seconds per batch, or to 0 to count only the messages",
+        )
 
 
 def check_final_merge(algorithm: Algorithm, collective: Collective) -> None:

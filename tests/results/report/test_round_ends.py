@@ -141,7 +141,7 @@ def test_default_local_steps_are_those_of_the_strategies():
 
 @pytest.mark.slow
 def test_targets_and_curves_use_the_ends_of_rounds(tmp_path):
-    links = {"network": {"nodes": 4, "links": helpers.spec("gossipsim.network.Links", latency=0.5)}}
+    links = {"network": {"nodes": 4, "links": helpers.spec("gossipsim.network.Links", compute=0, latency=0.5)}}
     results = load_as_released(train(tmp_path, strategy("FedAvg", local_steps=4), links, steps=10, eval_every=1))
     (run,) = results.runs
     assert run.history[1]["distance"] < 0.999 * run.history[0]["distance"]

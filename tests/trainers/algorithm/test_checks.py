@@ -160,6 +160,16 @@ def test_invalid_algorithm_is_refused(settings, message):
         checks.check_algorithm(make_algorithm(**settings), inspect())
 
 
+@pytest.mark.parametrize("speed", ["latency", "bandwidth", "uplink", "downlink", "server_bandwidth"])
+def test_timed_messages_need_the_time_of_a_step(speed):
+    links = part("network.Links", **{speed: 1.0})
+    with pytest.raises(ConfigError, match="simulated time needs `compute`"):
+        checks.check_algorithm(make_algorithm(links=links), inspect())
+    checks.check_algorithm(make_algorithm(links=part("network.Links", compute=0, **{speed: 1.0})), inspect())
+    checks.check_algorithm(make_algorithm(links=links, nodes=1), inspect())
+    checks.check_algorithm(make_algorithm("LocalOnly", links=links), inspect())
+
+
 @pytest.mark.parametrize(
     ("network", "names"),
     [
