@@ -270,7 +270,7 @@ class EngineContext:
     @cached_property
     def trace_watch(self) -> TraceWatch:
         """When traced functions are compared with direct calls."""
-        return TraceWatch(is_watched=self.config.watches_traces)
+        return TraceWatch(has_other_code=self.config.has_other_code, is_watched=self.config.watches_traces)
 
     def borrow_rngs(self) -> AbstractContextManager[object]:
         """The context for :meth:`seed_late_draws`. A seed lasts until the next seed or the outermost exit."""

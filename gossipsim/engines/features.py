@@ -135,7 +135,6 @@ def _describe_settings(config: NodeConfig, on_gpu: bool) -> DescribedFeatures:
         Feature.BF16: config.bf16 and 'precision is "bf16"',
         Feature.SOFT_TARGETS: config.loss is not None and "label smoothing or mixup changes the loss",
         Feature.SINGLE_NODES: config.loop_only,
-        Feature.DROPS: config.drops_messages and "the links drop messages",
         Feature.SHARD_GRADIENTS: config.shard_gradients,
         Feature.UNSTACKED_TASK: config.unstacked,
         Feature.ACCUMULATION: config.accumulate > 1 and "accumulate is above 1",

@@ -233,11 +233,15 @@ class FunctionEngine(StackedEngine):
             # A batch of the run with all samples keeps their order.
             is_whole = positions is self._positions and self._has_whole_batches
             batch = None if is_whole else positions
-            if traced := self._find_traces(None if batch is None else batch.shape[1]):
+            batch_size = None if batch is None else batch.shape[1]
+            is_new = batch_size not in self._traces
+            if traced := self._find_traces(batch_size):
                 is_last_step = self._context.finiteness.step == watch.last_step
-                if (watch.direct_rounds or is_last_step) and not traced.matches_functions(X, batch):
+                is_compared = watch.is_watched and (watch.direct_rounds or is_last_step)
+                if is_compared and not traced.matches_functions(X, batch):
                     watch.has_mismatch = True
-                if not watch.direct_rounds:
+                has_just_matched = is_new and not watch.is_watched
+                if has_just_matched or not watch.direct_rounds:
                     return traced.evaluate(X, batch, G)
         batches = [None] * len(self._objectives) if positions is None else list(positions)
         if self._takes_numpy:

@@ -124,11 +124,11 @@ class NodeConfig:
         shard_gradients: Why the run needs gradients on whole shards, or None.
         names_step_size: Whether the optimizer was given a `step_size`.
         fork_problem: Why forked workers cannot read the data; None if they can.
-        drops_messages: Whether the links lose messages.
         threads: PyTorch's threads in each process.
         may_try_loss: Whether a check may call the loss of the task; see :mod:`gossipsim.tasks.purity`.
         may_trace: Whether the functions of several nodes are pure, and read only values that never change.
-        watches_traces: Whether other code of the user runs between their calls; see `gossipsim.engines.tracing.watch`.
+        has_other_code: Whether other code of the user runs between their calls.
+        watches_traces: Whether that code may have effects; see `gossipsim.engines.tracing.watch`.
         has_other_effects: Whether code of the user besides the model and the loss may change what these read.
         shared_traces: The traces of these functions that earlier runs of the call have recorded.
         user_optimizer: Whether the optimizer may run the user's code, such as an oracle.
@@ -161,10 +161,10 @@ class NodeConfig:
     shard_gradients: str | None = None
     names_step_size: bool = False
     fork_problem: str | None = None
-    drops_messages: bool = False
     threads: int = 1
     may_try_loss: bool = True
     may_trace: bool = False
+    has_other_code: bool = False
     watches_traces: bool = False
     has_other_effects: bool = True
     shared_traces: dict[Any, Any] = field(default_factory=dict, compare=False)

@@ -158,14 +158,13 @@ class EngineSupervisor:
             **{name: self._name == name for name in COMPILED_ENGINES},
             "layers": self.compiled is not None,
             "switch": next(filter(None, world.all_gather_text(self._switch_reason or "")), None) if switched else None,
-            **({"traces": watch.state_dict()} if watch.is_watched else {}),
+            **({"traces": watch.state_dict()} if watch.has_other_code else {}),
         }
 
     def restore_engine(self, shared: Tree, trees: Sequence[Tree]) -> None:
         """Selects an engine that continues a checkpoint with the bits of an uninterrupted run."""
-        is_basic = self.compiled is not None and self.compiled.is_basic
         # The states of own loops lack some entries.
-        state = {"fast": False, "switch": None, "gradient_evals": 0, "layers": is_basic, **shared}
+        state = {"fast": False, "switch": None, "gradient_evals": 0, "layers": True, **shared}
         if state.get("sample_gradients") is None:
             sizes = torch.tensor(self._context.batches.sizes, dtype=torch.float64).reshape(-1, 1)
             mean_size = float(self._world.all_gather(sizes, self._world.nodes).mean())

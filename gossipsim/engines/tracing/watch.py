@@ -1,13 +1,14 @@
 """Decides when a run compares its traced functions with direct calls, and what follows from a mismatch.
 
 A trace keeps the values that its function has read. Another part of the user's, such as a strategy, may change them in
-a way that reading its code does not show. A run with such a part is *watched*:
+a way that reading its code does not show. If such a part may have effects, the run is *watched*:
 
     first three rounds   All calls are direct, and each is compared with the trace. A mismatch drops the traces.
     later rounds         The traces are compared before each evaluation and checkpoint, and in the last step.
 
-Every run compares its traces once more at its end. A mismatch after the first rounds fails the run. It is not
-trained again, because the state of the user's code has changed.
+If the user's other parts show no effects, only the first round is direct, and one comparison follows it. Every run
+compares its traces once more at its end. A mismatch after the direct rounds fails the run. It is not trained again,
+because the state of the user's code has changed.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ class TraceWatch:
         is_dropped: Whether the run makes only direct calls, on all processes.
     """
 
-    def __init__(self, *, is_watched: bool) -> None:
+    def __init__(self, *, has_other_code: bool, is_watched: bool) -> None:
+        self.has_other_code = has_other_code
         self.is_watched = is_watched
-        self.direct_rounds = DIRECT_ROUNDS if is_watched else 0
+        self.direct_rounds = DIRECT_ROUNDS if is_watched else int(has_other_code)
         self.last_step: float = math.inf
         self.has_mismatch = False
         self.is_dropped = False

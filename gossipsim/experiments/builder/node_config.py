@@ -18,6 +18,7 @@ from gossipsim.experiments.builder.user_parts import (
     has_other_effects,
     has_other_user_code,
     list_user_parts,
+    may_change_objectives,
 )
 from gossipsim.spec.config import RunSpec
 from gossipsim.spec.config.runs import get_class_attribute
@@ -62,11 +63,11 @@ def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
         privacy=objects.trainer.privacy if isinstance(objects.trainer, SupervisedTrainer) else None,
         names_step_size="step_size" in run.optimizer["params"],
         fork_problem=run.fork_problem,
-        drops_messages=LOSSY_LINKS in facts.settings,
         threads=get_threads(objects.trainer) or 1,
         may_try_loss=facts.model.may_try_loss,
         may_trace=may_trace,
-        watches_traces=may_trace and has_other_user_code(run),
+        has_other_code=may_trace and has_other_user_code(run),
+        watches_traces=may_trace and may_change_objectives(run, objects.data.task),
         has_other_effects=has_other_effects(run),
         shared_traces=cached("traces", select_specs(run), dict, lambda _: BUDGET, keep=1),  # they may be large
         user_optimizer=has_user_code(run.optimizer),

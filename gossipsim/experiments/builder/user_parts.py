@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 
 import numpy as np
-from torch import Tensor
+from torch import Tensor, nn
 
 from gossipsim.experiments.builder.inspection import has_user_code
 from gossipsim.spec.config import RunSpec
@@ -19,6 +19,7 @@ from gossipsim.spec.introspection.python_code import (
     PURE_PACKAGES,
     CodeReport,
     get_package,
+    list_attributes_set_on_locals,
     may_call,
     may_construct,
     read_code,
@@ -49,21 +50,30 @@ def list_user_parts(specs: object) -> list[object]:
 def _iter_methods(part: object) -> Iterator[object]:
     for cls in (part if isinstance(part, type) else type(part)).__mro__:
         if get_package(cls) not in _LIBRARIES:
-            yield from (member for name, member in vars(cls).items() if not name.startswith("__") or name == "__call__")
+            for name, member in vars(cls).items():
+                # A dict of claims would count as a possible target of every `nodes.X[:] = ...`.
+                if name == "__call__" or not (name.startswith("__") or name == "claims"):
+                    yield member
 
 
 def is_free_of_effects(runs: Sequence[RunSpec]) -> bool:
     """Whether the user's parts of some runs do nothing but compute their results."""
     if any(run.trainer["params"].get("callbacks") for run in runs):  # they are there for their effects
         return False
-    sections = [name for name in (*SECTIONS, "metrics") if name != "seed"]
-    return all(_are_pure(list_user_parts([getattr(run, name) for run in runs])) for name in sections)
+    for name in (*SECTIONS, "metrics"):
+        if name == "seed":
+            continue
+        parts = list_user_parts([getattr(run, name) for run in runs])
+        models = [part for part in parts if name == "model" and isinstance(part, nn.Module)]
+        if not _are_pure(parts, copied=[module for model in models for module in model.modules()]):
+            return False
+    return True
 
 
-def _are_pure(parts: list[object]) -> bool:
+def _are_pure(parts: list[object], *, own_attributes: Collection[str] = (), copied: Iterable[nn.Module] = ()) -> bool:
     """Sections are read one by one: a strategy assigns to rows, but does not reach the arrays of the task."""
     parts = list({id(part): part for part in parts}.values())
-    if not may_call(*parts):
+    if not may_call(*parts, own_attributes=own_attributes, copied=copied):
         return False
     code = read_code(parts)
     classes = [value for value in code.objects.values() if isinstance(value, type)]
@@ -86,7 +96,7 @@ def has_fixed_objectives(run: RunSpec, task: FunctionTask) -> bool:
     A callback, for example, may lower a weight that the functions look up.
     """
     callbacks = run.trainer["params"].get("callbacks")
-    if any(_iter_functions(read_code(list_user_parts(callbacks)))):
+    if _may_have_outside_effects(callbacks, task):
         return False
     others = _read_other_parts(run)
     if not (others.state or others.unknown or callbacks):
@@ -99,6 +109,24 @@ def has_fixed_objectives(run: RunSpec, task: FunctionTask) -> bool:
 def has_other_user_code(run: RunSpec) -> bool:
     """Whether a run of :func:`gossipsim.minimize` calls any code of the user's besides its functions."""
     return any(_iter_functions(_read_other_parts(run)))
+
+
+def may_change_objectives(run: RunSpec, task: FunctionTask) -> bool:
+    """Whether that other code has effects, by which it may change a function in a way that its text does not show."""
+    return any(_may_have_outside_effects(specs, task) for specs in _list_other_specs(run))
+
+
+def _may_have_outside_effects(specs: object, task: FunctionTask) -> bool:
+    """Whether the user's parts may do more than compute, and set attributes of their own that no function names."""
+    parts = list_user_parts(specs)
+    functions = list(_iter_functions(read_code(parts)))
+    if not functions:
+        return False
+    attributes = list_attributes_set_on_locals(functions)
+    if attributes:
+        objectives = read_code(objective.parts for objective in task.objectives)
+        attributes -= objectives.custom_names | {name for name, _, _ in objectives.variables}
+    return not _are_pure(parts, own_attributes=attributes)
 
 
 def has_other_effects(run: RunSpec) -> bool:

@@ -26,7 +26,6 @@ class Action(Enum):
     SET_ITEM = auto()
     DELETE_ITEM = auto()
     IMPORT = auto()
-    RAISE = auto()
 
 
 class Operation(NamedTuple):
@@ -53,7 +52,6 @@ _ACTIONS = {
     **dict.fromkeys(("STORE_SUBSCR", "STORE_SLICE"), Action.SET_ITEM),
     "DELETE_SUBSCR": Action.DELETE_ITEM,
     "IMPORT_NAME": Action.IMPORT,
-    "RAISE_VARARGS": Action.RAISE,
 }
 
 _CONSTRUCTORS = frozenset(

@@ -20,7 +20,7 @@ import gc
 import sys
 import weakref
 from collections import ChainMap, UserDict, UserList, deque
-from collections.abc import Callable, Iterable, Iterator, MappingView
+from collections.abc import Callable, Collection, Iterable, Iterator, MappingView
 from dataclasses import dataclass, field
 from functools import partial
 from types import (
@@ -127,7 +127,6 @@ class CodeReport:
         unknown: Something that is not known to be free of effects, or None.
         python_effect: The first of these two that is not just a change to a tensor, which a trace can see; or None.
         untraceable: What the forward pass of a module among the roots does that a trace would miss, or None.
-        raises: Whether such a forward pass has assertions or raises errors. Complete only if it is traceable.
         autograd_function: The name of a custom autograd function that it uses, or None.
         checkpoints: Whether it uses activation checkpointing.
         objects: The objects that it can reach, by their id.
@@ -140,7 +139,6 @@ class CodeReport:
     unknown: str | None = None
     python_effect: str | None = None
     untraceable: str | None = None
-    raises: bool = False
     autograd_function: str | None = None
     checkpoints: bool = False
     objects: dict[int, object] = field(default_factory=dict)
@@ -170,27 +168,38 @@ def read_code(roots: Iterable[object], buffers: Iterable[str] = ()) -> CodeRepor
     report = _CodeReader(buffers).read(roots)
     for model in roots:
         if isinstance(model, nn.Module):
-            for obstacle, raises in map(check_forward, model.modules()):
+            for obstacle in map(check_forward, model.modules()):
                 report.untraceable = report.untraceable or obstacle
-                report.raises |= raises
     return report
 
 
-def may_call(*functions: object) -> bool:
+def may_call(*functions: object, own_attributes: Collection[str] = (), copied: Iterable[nn.Module] = ()) -> bool:
     """Whether a check may call these losses, steps, metrics, objectives or oracles: their code shows no effects.
 
     An object stands for its call. Pass its other methods one by one. None is ignored.
 
+    Args:
+        own_attributes: Names of attributes that the code may assign to.
+        copied: Modules of which only copies run, so BatchNorm may update its statistics.
+
     >>> may_call(torch.nn.functional.mse_loss), may_call(torch.save), may_call(print)
     (True, False, False)
     """
-    code = _CodeReader(()).read(functions, stops_at_effect=True)
+    code = _CodeReader(own_attributes).read(functions, stops_at_effect=True)
     modules = [value for value in code.objects.values() if isinstance(value, nn.Module)]
     if hooks := [hook for module in modules for hook in get_forward_hooks(module)]:
-        code = _CodeReader(()).read([*functions, *hooks], stops_at_effect=True)
+        code = _CodeReader(own_attributes).read([*functions, *hooks], stops_at_effect=True)
     if code.state or code.unknown or code.autograd_function:  # the code of an autograd function is not read
         return False
+    if any(map(_updates_statistics, set(modules).difference(copied))):
+        return False
     return not any(_changes_in_call(value, code.custom_names) for value in code.objects.values())
+
+
+def list_attributes_set_on_locals(functions: Iterable[FunctionType]) -> set[str]:
+    """The names of the attributes that functions assign on their local variables, such as `self`."""
+    operations = [operation for function in functions for operation in list_operations(function.__code__)]
+    return {name for action, name, on_local, _ in operations if action is Action.SET_ATTRIBUTE and on_local}
 
 
 def may_construct(classes: Iterable[type]) -> bool:
@@ -198,9 +207,7 @@ def may_construct(classes: Iterable[type]) -> bool:
     bases = {base for cls in classes for base in cls.__mro__}
     constructors = [f for base in bases if isinstance(f := vars(base).get("__init__"), FunctionType)]
     constructors = [f for f in constructors if is_user_file(f.__code__.co_filename)]
-    operations = [operation for f in constructors for operation in list_operations(f.__code__)]
-    own = [name for action, name, on_local, _ in operations if action is Action.SET_ATTRIBUTE and on_local]
-    code = _CodeReader(own).read(constructors, stops_at_effect=True)
+    code = _CodeReader(list_attributes_set_on_locals(constructors)).read(constructors, stops_at_effect=True)
     return not (code.state or code.unknown)
 
 
@@ -221,13 +228,16 @@ def list_used_names(*functions: object) -> set[str]:
     return names
 
 
+def _updates_statistics(module: nn.Module) -> bool:
+    return module.training and bool(getattr(module, "track_running_stats", False))
+
+
 def _changes_in_call(value: object, names: set[str]) -> bool:
     """Whether PyTorch changes an object that the code reaches, such as a discriminator and its optimizer."""
     if isinstance(value, torch.optim.Optimizer | torch.optim.lr_scheduler.LRScheduler):
         return not names.isdisjoint({"step", "zero_grad"})
     if isinstance(value, nn.Module):
-        has_statistics = value.training and getattr(value, "track_running_stats", False)
-        return has_statistics or not names.isdisjoint({"backward", "load_state_dict", "train"})
+        return not names.isdisjoint({"backward", "load_state_dict", "train"})
     return isinstance(value, Tensor) and value.requires_grad and "backward" in names
 
 

@@ -14,7 +14,7 @@ TRACEABLE_BUILTINS = frozenset(
     {"len", "range", "zip", "enumerate", "reversed", "super", "isinstance", "int", "tuple"}
     | {"AssertionError", "NotImplementedError", "RuntimeError", "TypeError", "ValueError"}
 )
-"""The builtins that a compiled forward pass may use. The last bits of stored results depend on this set."""
+"""The builtins that a compiled forward pass may use."""
 
 UNTRACEABLE_ACTIONS = {
     **dict.fromkeys((Action.SET_ATTRIBUTE, Action.SET_VARIABLE, Action.SET_CELL), "an assignment to a shared variable"),
@@ -24,29 +24,27 @@ UNTRACEABLE_ACTIONS = {
 """The actions by which a forward pass may do more than compute its output."""
 
 
-def check_forward(module: nn.Module) -> tuple[str | None, bool]:
-    """What the forward pass of one module does that a trace would miss, or None; and whether it can raise an error.
+def check_forward(module: nn.Module) -> str | None:
+    """What the forward pass of one module does that a trace would miss, or None.
 
     Only the names in this module's own methods count: an attribute that no forward pass reads may hold anything.
     """
-    raises = False
     names = ["forward", "__call__"]
     for name in names:  # grows during the loop
         if not _is_inert(vars(module).get(name)):
-            return f"uses self.{name}", raises
+            return f"uses self.{name}"
         for cls in type(module).__mro__:
             method = vars(cls).get(name)
             if _is_inert(method):
                 continue
             if not isinstance(method, FunctionType):
-                return f"uses self.{name}", raises
+                return f"uses self.{name}"
             if (obstacle := _find_untraceable_operation(method)) is not None:
-                return obstacle, raises
+                return obstacle
             for action, attribute, *_ in list_operations(method.__code__):
-                raises |= action is Action.RAISE
                 if action is Action.READ_ATTRIBUTE and attribute not in names:
                     names.append(attribute)
-    return None, raises
+    return None
 
 
 def _find_untraceable_operation(function: FunctionType) -> str | None:

@@ -3,12 +3,14 @@
 import re
 from functools import partial
 from types import ModuleType
+from unittest import mock
 
 import numpy as np
 import pytest
 import torch
 
 import gossipsim as gs
+from gossipsim.engines.tracing.objectives import TracedObjectives
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
@@ -132,3 +134,37 @@ def test_a_partial_that_a_strategy_only_calls_is_still_traced():
     (run,) = gs.minimize(lambda x, c: penalty(x - c).sum() / 2, torch.zeros(2, dtype=torch.float64), **options).runs
     assert "traced" in (run.directory / "timing.jsonl").read_text()
     np.testing.assert_allclose(run.parameters()[0], descend([1.0] * 6), rtol=1e-12)
+
+
+class Counting:
+    """Has the usual parts of a strategy without effects: a dict of claims, an attribute and a write to the rows."""
+
+    claims = {"needs": "connected"}  # noqa: RUF012
+
+    def init(self, nodes, mix):
+        self.rounds = 0
+
+    def round(self, nodes, mix):
+        self.rounds += 1
+        nodes.descend()
+        nodes.X[:] = mix(nodes.X)
+
+
+@pytest.mark.parametrize("options", [{}, {"callbacks": [lambda run: {"one": 1.0}]}])
+def test_code_without_effects_is_compared_after_the_first_round_and_at_the_end(options, monkeypatch):
+    compare = mock.create_autospec(TracedObjectives.matches_functions, side_effect=TracedObjectives.matches_functions)
+    monkeypatch.setattr(TracedObjectives, "matches_functions", compare)
+    (run,) = minimize(Counting(), **options).runs
+    assert compare.call_count == 2
+    np.testing.assert_allclose(run.parameters()[0], descend([1.0] * 12), rtol=1e-12)
+
+
+def test_an_attribute_that_a_function_reads_is_not_a_strategys_own():
+    class ThroughLocal(Counting):
+        def round(self, nodes, mix):
+            function = objective
+            function.weights = (2.0 if nodes.step == 2 else 1.0,)
+            super().round(nodes, mix)
+
+    (run,) = minimize(ThroughLocal()).runs
+    np.testing.assert_allclose(run.parameters()[0], descend([1.0, 1.0, 2.0] + [1.0] * 9), rtol=1e-12)

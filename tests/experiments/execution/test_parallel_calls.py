@@ -16,6 +16,7 @@ pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
 DATA = torch.eye(8), torch.arange(8) % 2
 CALLS = []
+NORM = nn.BatchNorm1d(8, affine=False)
 
 
 class Pure(nn.Module):
@@ -31,6 +32,11 @@ class CountsByAlias(Pure):
     def forward(self, x, calls=CALLS):
         calls += [len(x)]
         return self.layer(x)
+
+
+class UsesOutsideNorm(Pure):
+    def forward(self, x):
+        return self.layer(NORM(x))
 
 
 @pytest.fixture(autouse=True)
@@ -53,7 +59,13 @@ def test_only_a_long_sweep_of_the_main_thread_without_a_debugger_is_parallel(mon
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "runs_here"),
-    [({}, 0), ({"model": CountsByAlias}, 2), ({"callbacks": [lambda run: None]}, 2)],
+    [
+        ({}, 0),
+        ({"model": nn.Sequential(nn.BatchNorm1d(8), Pure())}, 0),
+        ({"model": CountsByAlias}, 2),
+        ({"model": UsesOutsideNorm}, 2),
+        ({"callbacks": [lambda run: None]}, 2),
+    ],
 )
 def test_runs_stay_with_the_caller_if_that_matters(changes, runs_here, monkeypatch):
     monkeypatch.setattr(parallel_calls, "MIN_SECONDS", 0)
