@@ -34,7 +34,7 @@ MAX_SAFE_ENTRY = 1e12
 """Above it, a factorization may fail. A joint step cannot be undone, and would not name the diverging node."""
 
 _HARMLESS = {
-    *(Feature.LOADERS, Feature.DROPS, Feature.UNSTACKED_TASK, Feature.BF16, Feature.SOFT_TARGETS),
+    *(Feature.LOADERS, Feature.UNSTACKED_TASK, Feature.BF16, Feature.SOFT_TARGETS),
     *(Feature.ACCUMULATION, Feature.AUGMENTATION, Feature.FLOAT_BUFFERS, Feature.INTEGER_BUFFERS),
     *(Feature.UNEQUAL_BUFFERS, Feature.SHARD_GRADIENTS),
 }

@@ -248,19 +248,17 @@ def find_network(request: Request) -> CompiledModel | Refusal:
     if request.train.device.type != "cpu":
         return Refusal("it runs only on CPUs")
     if request.config.engine != "auto":
-        return _compile_once(request, 0)
+        return _compile_once(request)
     batch_size = request.config.max_batch_size or math.inf
     if batch_size > MAX_COMPILED_BATCH:
         return Refusal(f"batch_size is not at most {MAX_COMPILED_BATCH}")
-    network = _compile_once(request, MIN_BATCH_PRODUCTS / batch_size)
+    network = _compile_once(request)
     return network if isinstance(network, Refusal) else _check_size(network, batch_size)
 
 
-def _compile_once(request: Request, min_products: float) -> CompiledModel | Refusal:
-    compile_now = partial(
-        compile_model, request.config, request.profile.code, request.task, request.train, min_products
-    )
-    return request.profile.compute_once(("fast", min_products), compile_now)
+def _compile_once(request: Request) -> CompiledModel | Refusal:
+    compile_now = partial(compile_model, request.config, request.profile.code, request.task, request.train)
+    return request.profile.compute_once("fast", compile_now)
 
 
 def _check_size(network: CompiledModel, batch_size: float) -> CompiledModel | Refusal:

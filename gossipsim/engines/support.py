@@ -25,8 +25,6 @@ class Feature(Enum):
     )
     LOADERS = "DataLoaders, whose batches vary in size"
     SINGLE_NODES = "nodes that miss steps, mixed optimizer state, or an optimizer that is copied for each node"
-    # Drops do not affect gradients. An engine omits them if its rounding would change the bits of stored runs.
-    DROPS = "links that drop messages"
     SHARD_GRADIENTS = "`sarah`"
     UNSTACKED_TASK = "a task that cannot be stacked, such as a sparse table"
     BF16 = '`precision: "bf16"`'
@@ -107,7 +105,7 @@ COMPILED = Support(
 
 COMPILED_LOOP = Support(
     COMPILED.always
-    | {Feature.SINGLE_NODES, Feature.DROPS, Feature.SHARD_GRADIENTS, Feature.CLIPPING}
+    | {Feature.SINGLE_NODES, Feature.SHARD_GRADIENTS, Feature.CLIPPING}
     | {Feature.OPTIMIZER_PER_NODE, Feature.INEXACT_OPTIMIZER},
     on_request=COMPILED.on_request | {Feature.WRAPPED_STEP},
 )
@@ -145,7 +143,6 @@ TRACED = Support(
     {
         Feature.LOADERS,
         Feature.SINGLE_NODES,
-        Feature.DROPS,
         Feature.SHARD_GRADIENTS,
         Feature.UNSTACKED_TASK,
         Feature.BF16,
@@ -181,7 +178,6 @@ STACKED = Support(
         Feature.INEXACT_OPTIMIZER,
     },
     on_request={
-        Feature.DROPS,
         Feature.FORWARD_HOOKS,
         Feature.WRAPPED_FORWARD,
         Feature.MODEL_STATE,

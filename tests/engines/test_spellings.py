@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from functools import partial
 
 import numpy as np
@@ -182,30 +181,10 @@ def test_tiny_probabilities_have_the_binary_cross_entropy_of_pytorch(head, logit
 
 
 @pytest.mark.slow
-def test_a_basic_network_keeps_its_loss_in_autograd_unless_it_is_too_small_for_that(monkeypatch):
-    build = partial(build_nodes, model=LOG_SOFTMAX, loss=functional.nll_loss)
-    assert build("fast").compiled.form is None
-    monkeypatch.setattr("gossipsim.engines.plans.MIN_BATCH_PRODUCTS", 0)
-    assert build("auto").compiled.form is None
-    assert build("auto", model=lambda: LOG_SOFTMAX().insert(1, nn.ELU())).compiled.form is not None
-
-
-def plain_convolution():
-    return nn.Sequential(nn.Conv2d(1, 4, 9, 9), nn.Flatten(), nn.Linear(36, 3))
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["auto", "fast"])
-@pytest.mark.parametrize(("model", "kind"), [(branches, "faster kernels"), (plain_convolution, "compiled layers")])
-def test_a_checkpoint_that_does_not_name_its_layers_resumes_in_its_engine(model, kind, engine):
-    first, second, third = (build_nodes(engine, model, shape=IMAGE) for _ in range(3))
-    shared = first.state_dict()
-    second.load_state_dict({k: v for k, v in shared.items() if k != "layers"}, copy.deepcopy(first.node_states()))
-    third.load_state_dict(second.state_dict(), copy.deepcopy(second.node_states()))
-    assert kind in second.engine_choice
-    assert kind in third.engine_choice
-    first.load_state_dict(shared, copy.deepcopy(first.node_states()))
-    assert first.compiled is not None
+def test_a_standard_loss_is_compiled_for_a_network_of_any_size(engine, monkeypatch):
+    monkeypatch.setattr("gossipsim.engines.plans.MIN_BATCH_PRODUCTS", 0)
+    assert build_nodes(engine, model=LOG_SOFTMAX, loss=functional.nll_loss).compiled.form is not None
 
 
 def residual_digits():

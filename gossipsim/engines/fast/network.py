@@ -149,11 +149,6 @@ class CompiledModel:
         self.depth = sum(isinstance(layer, WEIGHTED_LAYERS) for layer in training.layers)
 
     @property
-    def is_basic(self) -> bool:
-        """Whether its architectures are basic, and its loss is the task's closed form or runs in autograd."""
-        return self._training.is_basic and self._evaluation.is_basic and not isinstance(self.form, Criterion)
-
-    @property
     def l2(self) -> float:
         """The weight of the penalty in the compiled loss."""
         return self.form.l2 if isinstance(self.form, ClosedForm) else 0.0
@@ -294,12 +289,11 @@ def _find_last_layer(architecture: Architecture) -> int:
 
 
 def _mark_probabilities(architecture: Architecture, loss: ClosedForm | Criterion | None) -> Architecture:
-    """Marks the sigmoids whose outputs can reach a logarithm in the loss."""
+    """Marks the sigmoids if their outputs can reach a logarithm in the loss."""
     if isinstance(loss, ClosedForm) or (loss is not None and loss.name != "binary_cross_entropy"):
         return architecture
-    first = _find_last_layer(architecture) if architecture.is_basic else 0
     marked = replace(SIGMOID, is_probability=True)
-    layers = [marked if k >= first and layer == SIGMOID else layer for k, layer in enumerate(architecture.layers)]
+    layers = [marked if layer == SIGMOID else layer for layer in architecture.layers]
     return architecture._replace(layers=layers)
 
 
@@ -311,19 +305,15 @@ def _draw_dropout_mask(mask: Mask, inputs: Tensor, stream: Callable[[int], torch
     return factors.div_(keep_probability).expand(-1, -1, *mask.shape).contiguous()
 
 
-def compile_model(
-    config: NodeConfig, code: CodeReport, task: Task, train: Split, min_autograd_products: float
-) -> CompiledModel | Refusal:
+def compile_model(config: NodeConfig, code: CodeReport, task: Task, train: Split) -> CompiledModel | Refusal:
     """The compiled network of a run, or why there is none; the same on every process.
 
     Args:
         code: The report on the model's code.
-        min_autograd_products: Multiplications per sample from which a basic network leaves a :class:`Criterion` to
-            autograd. The last bits of stored results depend on that.
     """
     try:
         with seeded(0, None, "trace"):
-            return _compile_and_check(config, code, task, train, min_autograd_products)
+            return _compile_and_check(config, code, task, train)
     except Unsupported as reason:
         return Refusal(str(reason))
     except NotCompiled:
@@ -332,9 +322,7 @@ def compile_model(
         return refuse_after_error(error)
 
 
-def _compile_and_check(
-    config: NodeConfig, code: CodeReport, task: Task, train: Split, min_autograd_products: float
-) -> CompiledModel:
+def _compile_and_check(config: NodeConfig, code: CodeReport, task: Task, train: Split) -> CompiledModel:
     inputs, targets = _require_tensors(train, config.dtype)
     trial_inputs, trial_targets = build_trial_batch(config, task, train)
     batch_size = min(config.batch_size or len(inputs), MAX_COMPILED_BATCH)
@@ -363,10 +351,8 @@ def _compile_and_check(
 
     training = _mark_probabilities(training, form or criterion)
     network = CompiledModel(training, evaluation, RowLayout(model).d, config.dtype, form)
-    if form is None and criterion is not None:
-        leaves_loss_to_autograd = network.is_basic and network.products >= min_autograd_products
-        if not leaves_loss_to_autograd and network.accepts_criterion(criterion) and fits_targets(criterion):
-            network.form = criterion
+    if form is None and criterion is not None and network.accepts_criterion(criterion) and fits_targets(criterion):
+        network.form = criterion
     if not _has_right_gradient(network, model, task, (trial_inputs, trial_targets), loss_fn):
         raise Unsupported("its compiled gradient differs from PyTorch's")
     if not _has_right_evaluation(network, evaluated_model, inputs[:TRIAL_SAMPLES], targets[:TRIAL_SAMPLES], loss_fn):

@@ -43,14 +43,6 @@ SYNONYMS = {
     "clip": "clamp",
 }
 
-BASIC_OPERATIONS = (
-    SHAPE_QUERIES
-    | RESHAPES
-    | {"linear", "conv2d", "max_pool2d", "avg_pool2d", "adaptive_avg_pool2d", "layer_norm", "group_norm"}
-    | {"relu", "leaky_relu", "tanh", "sigmoid", "silu", "gelu", "dropout", "dropout2d", "log_softmax"}
-)
-"""See :attr:`Architecture.is_basic`. Stored results depend on this set, so it does not grow."""
-
 SELU_SETTINGS = 1.6732632423543772, 1.0507009873554805
 """alpha and scale; Klambauer et al., NeurIPS 2017."""
 
@@ -64,14 +56,12 @@ class Architecture(NamedTuple):
         sources: For each layer, the position of its input among the values.
         input_shape: The shape of one input.
         log_softmax: Whether a log-softmax follows the last layer.
-        is_basic: Whether it has only BASIC_OPERATIONS, and no assertions.
     """
 
     layers: Sequence[Layer | Join]
     sources: Sequence[int]
     input_shape: tuple[int, ...]
     log_softmax: bool
-    is_basic: bool
 
     def apply_head(self, outputs: Tensor) -> Tensor:
         """The model's output, from that of its last layer."""
@@ -92,7 +82,7 @@ def trace_model(model: nn.Module, code: CodeReport, sample: Tensor, batch_size: 
     first, *others = (_trace_batch(model, torch.stack([sample] * batch)) for batch in (2, 3, batch_size))
     if any(other != first for other in others):
         raise Unsupported("its layers depend on the batch")
-    return first._replace(is_basic=first.is_basic and not code.raises)
+    return first
 
 
 def _trace_batch(model: nn.Module, inputs: Tensor) -> Architecture:
@@ -106,7 +96,7 @@ def _trace_batch(model: nn.Module, inputs: Tensor) -> Architecture:
     used = {*tracer.sources, *(layer.other for layer in tracer.layers if isinstance(layer, Join))}
     if len(used) < len(tracer.layers):
         raise Unsupported("it does not use the outputs of all of its layers")
-    return Architecture(tracer.layers, tracer.sources, input_shape, tracer.log_softmax, tracer.is_basic)
+    return Architecture(tracer.layers, tracer.sources, input_shape, tracer.log_softmax)
 
 
 class _Traced(NamedTuple):
@@ -136,7 +126,8 @@ class _Tracer(TorchFunctionMode):
         self.layers: Layers = []
         self.sources: list[int] = []
         self.traced = {id(inputs): _Traced(inputs, 0, inputs)}
-        self.last_output, self.log_softmax, self.is_basic = inputs, False, True
+        self.last_output = inputs
+        self.log_softmax = False
         self._input = inputs  # of the current operation
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -145,7 +136,6 @@ class _Tracer(TorchFunctionMode):
         result = function(*args, **options)
         name = name.removeprefix("__").rstrip("_")
         name = SYNONYMS.get(name, name)
-        self.is_basic &= name in BASIC_OPERATIONS
         if name in SHAPE_QUERIES or name in TYPE_QUERIES:
             return result
         if name not in RESHAPES | CASTS and name not in SMOOTH_ACTIVATIONS and not hasattr(self, f"on_{name}"):
