@@ -36,8 +36,9 @@ INTRODUCTIONS = {
     "constraint": '`radius` is a number above 0, `"auto*V"`, or a function of (name, shape). `k` is an integer >= 1, '
     "or a fraction in (0, 1) of the number of entries. `stacks` is as for [optimizers](#optimizers).",
     "task": "`train_size`, `val_size` and `test_size` are numbers of samples. `seed` generates the data set, and is "
-    'independent of the run\'s seed. `val_from` takes the validation images from the published "test" or '
-    '"train" images. For downloaded images, the default `train_size` is the maximum.\n\n'
+    "independent of the run's seed. For downloaded images, the default `train_size` is the maximum. They are tested "
+    "on the whole published test set, and `val_size` holds out training images. With `test_size`, up to 10,000 of the "
+    'other test images are for validation, unless `val_from` is "train".\n\n'
     "`root` defaults to `GOSSIPSIM_DATA`, or a cache folder. Missing files are downloaded, except for FEMNIST. "
     "Variants of MNIST take torchvision's layout, or the four files in another common layout.",
     "model": "`groups` is the number of groups of each GroupNorm, reduced to the greatest common divisor with the "

@@ -116,7 +116,8 @@ class Flags:
             return _make_spec("gossipsim.tasks.QuadraticTask", "quadratic", params)
         if self.task == "logistic":
             return _make_spec("gossipsim.tasks.LogisticTask", "logistic", {"dim": self.dim, "samples": self.n_samples})
-        return _make_spec("gossipsim.tasks.MNISTSupervisedTask", "mnist", {"train_size": self.n_samples})
+        sizes = {"train_size": self.n_samples, "test_size": 1000}
+        return _make_spec("gossipsim.tasks.MNISTSupervisedTask", "mnist", sizes)
 
     def model_spec(self) -> Spec:
         """Spec of the model: a vector or, on MNIST, a network with one hidden layer."""

@@ -137,8 +137,8 @@ class ObjectiveOracles:
         problem = Problem(self._context.task)
         if not (val := problem.splits.get("val")):
             raise ValueError(
-                'data="val" needs a validation set, but the run has none; pass `val` to gs.train or to the task, or '
-                'use data="shard"'
+                'data="val" needs a validation set, but the run has none; pass `val` to gs.train or to the task, set '
+                '`val_size` of a built-in task, or use data="shard"'
             )
         shares = problem.val_shards
         if shares is None or len(shares) != self._world.nodes:

@@ -227,7 +227,7 @@ def match_earlier_defaults(plan: Plan, stored: Sequence[StoredRun]) -> dict[Stor
         fields = copy.deepcopy(run.key_fields)
         for *parents, name in reversed(run.chosen):
             reduce(operator.getitem, parents, fields).pop(name, None)
-        as_written[digest_cell(fields)] = run
+            as_written[digest_cell(fields)] = run  # a stored run may lack only the last defaults
     return {
         run: replace(as_written[run.cell], seed=run.seed, stage=run.stage) for run in earlier if run.cell in as_written
     }
@@ -235,8 +235,11 @@ def match_earlier_defaults(plan: Plan, stored: Sequence[StoredRun]) -> dict[Stor
 
 def _find_runs_with_other_defaults(plan: Plan, others: Sequence[StoredRun]) -> dict[StoredRun, str]:
     """The runs of methods whose defaults have changed. Such a method would compete with itself."""
-    matches = match_earlier_defaults(plan, others)
-    return {run: f"the default of {new.chosen[0][-1]} has changed" for run, new in matches.items()}
+    reasons = {}
+    for run, new in match_earlier_defaults(plan, others).items():
+        lacking = [path for path in new.chosen if get_nested(run.key_fields, ".".join(path)) is None]
+        reasons[run] = f"the default of {(lacking or new.chosen)[0][-1]} has changed"
+    return reasons
 
 
 def _find_runs_with_other_code(plan: Plan, others: Sequence[StoredRun]) -> dict[StoredRun, str]:

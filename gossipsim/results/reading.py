@@ -344,7 +344,8 @@ class Results:
     def protocol(self) -> str:
         """A paragraph on the budget and the tuning: values tried, candidates, metric, seeds and winners.
 
-        If the entries of `method` differ in their strategy, it states that, too. It is "" if none of these applies.
+        For an image task, it states the sizes of the sets, and where the validation images come from. If the entries
+        of `method` differ in their strategy, it states that, too. It is "" if none of these applies.
         """
         from gossipsim.results.report.tuning import describe_protocol
 

@@ -33,9 +33,10 @@ class CIFAR10SupervisedTask(ImageTask):
         root: Folder with ``cifar-10-batches-py``. Default: the environment variable GOSSIPSIM_DATA, or a
             cache folder. Missing files are downloaded.
         train_size: Number of training images, at most 50,000.
-        val_size: Number of validation images.
-        test_size: Number of test images.
-        val_from: Whether validation images are taken from the published "test" or "train" images.
+        val_size: Number of validation images. Default: none, or up to 10,000 if `test_size` is set.
+        test_size: Number of test images. Default: the whole published test set.
+        val_from: Whether validation images are taken from the published "test" or "train" images. Default: "train",
+            or "test" if `test_size` is set.
 
     Raises:
         MissingDataError: The files are missing and cannot be downloaded, or damaged.
@@ -46,9 +47,9 @@ class CIFAR10SupervisedTask(ImageTask):
         self,
         root: str | None = None,
         train_size: PositiveInt = 50_000,
-        val_size: NonNegativeInt = 10_000,
-        test_size: NonNegativeInt = 1_000,
-        val_from: ValidationSource = "test",
+        val_size: NonNegativeInt | None = None,
+        test_size: NonNegativeInt | None = None,
+        val_from: ValidationSource | None = None,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         files = [*(f"data_batch_{k}" for k in range(1, 6)), "test_batch", "batches.meta"]
@@ -67,9 +68,10 @@ class CIFAR100SupervisedTask(ImageTask):
         root: Folder with ``cifar-100-python``. Default: the environment variable GOSSIPSIM_DATA, or a
             cache folder. Missing files are downloaded.
         train_size: Number of training images, at most 50,000.
-        val_size: Number of validation images.
-        test_size: Number of test images.
-        val_from: Whether validation images are taken from the published "test" or "train" images.
+        val_size: Number of validation images. Default: none, or up to 10,000 if `test_size` is set.
+        test_size: Number of test images. Default: the whole published test set.
+        val_from: Whether validation images are taken from the published "test" or "train" images. Default: "train",
+            or "test" if `test_size` is set.
 
     Raises:
         MissingDataError: The files are missing and cannot be downloaded, or damaged.
@@ -80,9 +82,9 @@ class CIFAR100SupervisedTask(ImageTask):
         self,
         root: str | None = None,
         train_size: PositiveInt = 50_000,
-        val_size: NonNegativeInt = 10_000,
-        test_size: NonNegativeInt = 1_000,
-        val_from: ValidationSource = "test",
+        val_size: NonNegativeInt | None = None,
+        test_size: NonNegativeInt | None = None,
+        val_from: ValidationSource | None = None,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         training, held_out = _load_cifar("CIFAR100", "cifar-100-python", ["train", "test", "meta"], get_data_root(root))
@@ -99,9 +101,10 @@ class SVHNSupervisedTask(ImageTask):
         root: Folder with ``train_32x32.mat`` and ``test_32x32.mat``, or with a folder ``SVHN`` that contains them.
             Default: the environment variable GOSSIPSIM_DATA, or a cache folder. Missing files are downloaded.
         train_size: Number of training images, at most 73,257.
-        val_size: Number of validation images.
-        test_size: Number of test images.
-        val_from: Whether validation images are taken from the published "test" or "train" images.
+        val_size: Number of validation images. Default: none, or up to 10,000 if `test_size` is set.
+        test_size: Number of test images. Default: the whole published test set.
+        val_from: Whether validation images are taken from the published "test" or "train" images. Default: "train",
+            or "test" if `test_size` is set.
 
     Raises:
         MissingDataError: The files are missing and cannot be downloaded, or damaged.
@@ -112,9 +115,9 @@ class SVHNSupervisedTask(ImageTask):
         self,
         root: str | None = None,
         train_size: PositiveInt = 73_257,
-        val_size: NonNegativeInt = 10_000,
-        test_size: NonNegativeInt = 10_000,
-        val_from: ValidationSource = "test",
+        val_size: NonNegativeInt | None = None,
+        test_size: NonNegativeInt | None = None,
+        val_from: ValidationSource | None = None,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         super().__init__("SVHN", *_load_svhn(get_data_root(root)), sizes, val_from=val_from)

@@ -174,7 +174,7 @@ class InMemory:
         Raises:
             ValueError: There is none.
         """
-        return _build_sequential_loader(self.val, "validation", batch_size)
+        return _build_sequential_loader(self.val, "validation", "val_size", batch_size)
 
     def test_loader(self, batch_size: int) -> Loader:
         """Batches of the test set, in order.
@@ -182,11 +182,11 @@ class InMemory:
         Raises:
             ValueError: There is none.
         """
-        return _build_sequential_loader(self.test, "test", batch_size)
+        return _build_sequential_loader(self.test, "test", "test_size", batch_size)
 
 
-def _build_sequential_loader(dataset: TensorDataset | None, name: str, batch_size: int) -> Loader:
+def _build_sequential_loader(dataset: TensorDataset | None, name: str, size_name: str, batch_size: int) -> Loader:
     if dataset is None:
-        raise ValueError(f"this task has no {name} set; set its size above 0")
+        raise ValueError(f"this task has no {name} set; set {size_name} above 0")
     sampler = BatchSampler(SequentialSampler(dataset), batch_size, drop_last=False)
     return DataLoader(dataset, sampler=sampler, batch_size=None)

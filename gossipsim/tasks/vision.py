@@ -31,10 +31,11 @@ class MNISTSupervisedTask(ImageTask):
             :mod:`gossipsim.utils.files.idx`. Default: the environment variable GOSSIPSIM_DATA, or a cache folder.
             Missing files are downloaded.
         train_size: Number of training images, at most 60,000.
-        val_size: Number of validation images.
-        test_size: Number of test images.
+        val_size: Number of validation images. Default: none, or up to 10,000 if `test_size` is set.
+        test_size: Number of test images. Default: the whole published test set.
         verify: Treat a file as damaged if it differs from the published one while other files match.
-        val_from: Whether validation images are taken from the published "test" or "train" images.
+        val_from: Whether validation images are taken from the published "test" or "train" images. Default: "train",
+            or "test" if `test_size` is set.
 
     Raises:
         MissingDataError: The files are missing and cannot be downloaded, or damaged.
@@ -45,10 +46,10 @@ class MNISTSupervisedTask(ImageTask):
         self,
         root: str | None = None,
         train_size: PositiveInt = 60_000,
-        val_size: NonNegativeInt = 10_000,
-        test_size: NonNegativeInt = 1_000,
+        val_size: NonNegativeInt | None = None,
+        test_size: NonNegativeInt | None = None,
         verify: bool = True,
-        val_from: ValidationSource = "test",
+        val_from: ValidationSource | None = None,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         training, held_out = _load_idx_arrays("MNIST", get_data_root(root), verify=verify)
@@ -71,10 +72,11 @@ class FashionMNISTSupervisedTask(ImageTask):
             see :mod:`gossipsim.utils.files.idx`. Default: the environment variable GOSSIPSIM_DATA, or a cache folder.
             Missing files are downloaded.
         train_size: Number of training images, at most 60,000.
-        val_size: Number of validation images.
-        test_size: Number of test images.
+        val_size: Number of validation images. Default: none, or up to 10,000 if `test_size` is set.
+        test_size: Number of test images. Default: the whole published test set.
         verify: Treat a file as damaged if it differs from the published one while other files match.
-        val_from: Whether validation images are taken from the published "test" or "train" images.
+        val_from: Whether validation images are taken from the published "test" or "train" images. Default: "train",
+            or "test" if `test_size` is set.
 
     Raises:
         MissingDataError: The files are missing and cannot be downloaded, or damaged.
@@ -85,10 +87,10 @@ class FashionMNISTSupervisedTask(ImageTask):
         self,
         root: str | None = None,
         train_size: PositiveInt = 60_000,
-        val_size: NonNegativeInt = 10_000,
-        test_size: NonNegativeInt = 1_000,
+        val_size: NonNegativeInt | None = None,
+        test_size: NonNegativeInt | None = None,
         verify: bool = True,
-        val_from: ValidationSource = "test",
+        val_from: ValidationSource | None = None,
     ) -> None:
         sizes = {"train_size": train_size, "val_size": val_size, "test_size": test_size}
         training, held_out = _load_idx_arrays("FashionMNIST", get_data_root(root), verify=verify)
@@ -113,9 +115,10 @@ class EMNISTSupervisedTask(ImageTask):
         split: One of the published splits: "balanced" (47 classes, 112,800 training images), "byclass" (62), "bymerge"
             (47), "letters" (26), "digits" or "mnist" (10).
         train_size: Number of training images. Default: all.
-        val_size: Number of validation images.
-        test_size: Number of test images.
-        val_from: Whether validation images are taken from the published "test" or "train" images.
+        val_size: Number of validation images. Default: none, or up to 10,000 if `test_size` is set.
+        test_size: Number of test images. Default: the whole published test set.
+        val_from: Whether validation images are taken from the published "test" or "train" images. Default: "train",
+            or "test" if `test_size` is set.
 
     Raises:
         MissingDataError: The files are missing and cannot be downloaded, or damaged.
@@ -127,9 +130,9 @@ class EMNISTSupervisedTask(ImageTask):
         root: str | None = None,
         split: Literal["balanced", "byclass", "bymerge", "letters", "digits", "mnist"] = "balanced",
         train_size: PositiveInt | None = None,
-        val_size: NonNegativeInt = 10_000,
-        test_size: NonNegativeInt = 1_000,
-        val_from: ValidationSource = "test",
+        val_size: NonNegativeInt | None = None,
+        test_size: NonNegativeInt | None = None,
+        val_from: ValidationSource | None = None,
     ) -> None:
         arrays = _load_idx_arrays("EMNIST", get_data_root(root), verify=False, split=split)
         training, held_out = (

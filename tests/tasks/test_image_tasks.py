@@ -77,6 +77,18 @@ def test_validation_images_can_come_from_the_training_file(tmp_path):
         MNISTSupervisedTask(str(tmp_path), train_size=60, val_size=60, test_size=1, val_from="train")
 
 
+def test_whole_test_set_is_the_default_and_validation_takes_training_images(tmp_path):
+    fake_mnist(tmp_path, train=60, held_out=40)
+    root = str(tmp_path)
+    assert MNISTSupervisedTask(root, train_size=60).split == {"train": 60, "val": 0, "test": 40}
+    task = MNISTSupervisedTask(root, train_size=60, val_size=20)
+    written = MNISTSupervisedTask(root, train_size=60, val_size=20, test_size=40, val_from="train")
+    for role in ("train", "val", "test"):
+        assert getattr(task, role).tensors[0].equal(getattr(written, role).tensors[0])
+    with pytest.raises(ValueError, match="set test_size, or remove val_from"):
+        MNISTSupervisedTask(root, train_size=60, val_size=20, val_from="test")
+
+
 def test_splits_are_disjoint():
     task = DigitsSupervisedTask()
     images = torch.cat([part.tensors[0] for part in (task.train, task.val, task.test)])
@@ -101,7 +113,7 @@ def test_classification_loss_metrics_and_loaders():
     reason="GOSSIPSIM_DATA names no folder with MNIST",
 )
 def test_mnist_split_rule_on_the_real_files():
-    task = MNISTSupervisedTask()
+    task = MNISTSupervisedTask(test_size=1000)
     assert task.split == {"train": 60_000, "val": 9_000, "test": 1_000}
     assert task.requested_split == {"train": 60_000, "val": 10_000, "test": 1_000}
     inputs, targets = task.train.tensors

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from statistics import median
 from typing import Any
 
@@ -56,7 +57,7 @@ def _draw_samples() -> tuple[Tensor, Tensor]:
     return inputs, inputs[:, :10].argmax(1)
 
 
-_MNIST = Job(models.CNN, tasks.MNISTSupervisedTask, 16, {"epochs": 1})
+_MNIST = Job(models.CNN, partial(tasks.MNISTSupervisedTask, test_size=1000), 16, {"epochs": 1})
 
 JOBS = {
     "mnist_sgd": _MNIST,

@@ -14,6 +14,7 @@ from gossipsim.data.untouched import release_datasets
 from gossipsim.models.observed_entries import is_observed_entries
 from gossipsim.spec.caller import at_end_of_calls
 from gossipsim.spec.config import ConfigError, RunSpec
+from gossipsim.spec.config.runs import WHOLE_TEST_SET
 from gossipsim.spec.formulas import uses_seed
 from gossipsim.spec.objects.groups import release_objects
 from gossipsim.world.gpus import fork_trials
@@ -72,7 +73,8 @@ def select_specs(run: RunSpec, *names: str) -> list[object]:
     if "network" in names and uses_seed(run.network["topology"]):
         names = (*names, "seed")
     reads_ratings = is_observed_entries(run.model)  # the same data then give another task
-    return [run.task, run.network["nodes"], reads_ratings, *(getattr(run, name) for name in names)]
+    task = {key: value for key, value in run.task.items() if key != WHOLE_TEST_SET}  # added after loading
+    return [task, run.network["nodes"], reads_ratings, *(getattr(run, name) for name in names)]
 
 
 def cache_key(key: object) -> str:

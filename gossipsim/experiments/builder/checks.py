@@ -8,6 +8,7 @@ from typing import Any
 from gossipsim.experiments.builder.facts import Facts
 from gossipsim.experiments.builder.inspection import link_run_objects
 from gossipsim.results.metrics import KNOWN_METRICS, RELATIVE, format_unknown_mode, is_cost, mode_of
+from gossipsim.results.rank_by import name_without_test_data
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.targets import parse_cost, target_columns
 from gossipsim.spec.config import Issue, Plan, RunSpec
@@ -24,8 +25,10 @@ def find_errors(plan: Plan, run: RunSpec, trainer: Any, algorithm: Algorithm, fa
     """All errors of a run that follow from its settings."""
     yield from find_refusals(algorithm, facts.optimizer, facts.settings)
     yield from _check_watched_metric(trainer, facts)
-    yield from _check_directions(plan, facts)
+    yield from _check_directions(plan, run, facts)
     yield from _check_cost_targets(trainer, facts)
+    if facts.task.needs_val_size:
+        yield from _check_without_val_size(plan, run, trainer, facts)
     if part := link_run_objects(run).trained_part:
         message = f"a callback refers to the model that was passed ({part}), but {REMEDY}"
         yield Issue.at("trainer.params.callbacks", message)
@@ -45,7 +48,11 @@ def _check_watched_metric(trainer: Any, facts: Facts) -> Iterator[Issue]:
             path, "patience, keep_best and ReduceLROnPlateau need evaluations during the run; set eval_every"
         )
     elif split in ("val", "test") and split not in facts.task.splits:
-        yield Issue.at(path, f"{metric} is watched, but there is no {split} set; pass one, or set watch")
+        remedy = facts.task.advise_on_set(split)
+        yield Issue.at(path, f"{metric} is watched, but there is no {split} set; {remedy}, or set watch")
+    elif facts.task.needs_val_size and not trainer.watch:
+        remedy = facts.task.advise_on_set("val")
+        yield Issue.at(path, f"val_loss is watched by default, but there is no val set; {remedy}, or set watch")
     elif trainer.keep_best and metric.startswith("ema_"):
         yield Issue.at(
             path,
@@ -58,6 +65,24 @@ def _check_watched_metric(trainer: Any, facts: Facts) -> Iterator[Issue]:
         yield Issue.at(path, f'{metric} is watched, which needs a scheduler with mode="{mode}", not "{expected}"')
 
 
+def _check_without_val_size(plan: Plan, run: RunSpec, trainer: Any, facts: Facts) -> Iterator[Issue]:
+    """Refuses the settings that would go without validation data, only because an image task has none by default."""
+    remedy = facts.task.advise_on_set("val")
+    if run.tuned is not None and not plan.selection.get("metric"):
+        selected = name_without_test_data(plan.rank_by or "val_accuracy")
+        if "val" in selected.split("_"):
+            yield Issue.at("task", f"tuning needs a val set; {remedy}, or name a training metric in selection")
+    metrics_by_path = {
+        "rank_by": [plan.rank_by or ""],
+        "targets": list(plan.targets),
+        "trainer.params.until": list(getattr(trainer, "until", None) or ()),
+    }
+    for path, metrics in metrics_by_path.items():
+        for metric in metrics:
+            if "val" in metric.split("_"):
+                yield Issue.at(path, f"{metric} needs a val set; {remedy}")
+
+
 def _check_cost_targets(trainer: Any, facts: Facts) -> Iterator[Issue]:
     """A cost in `until` is meant as a budget, unless the user has given it a direction."""
     if not isinstance(trainer, SupervisedTrainer):
@@ -68,7 +93,7 @@ def _check_cost_targets(trainer: Any, facts: Facts) -> Iterator[Issue]:
             yield Issue.at("trainer.params.until", f"{name} is a cost and not a target; to limit it, {remedy}")
 
 
-def _check_directions(plan: Plan, facts: Facts) -> Iterator[Issue]:
+def _check_directions(plan: Plan, run: RunSpec, facts: Facts) -> Iterator[Issue]:
     """The metrics in `selection` and `targets` must have a known direction, max or min."""
     metric_by_path = {f'targets["{metric}"]': metric.removeprefix(RELATIVE) for metric in plan.targets}
     if cost := parse_cost(plan.rank_by or ""):  # its error belongs to rank_by
@@ -78,8 +103,10 @@ def _check_directions(plan: Plan, facts: Facts) -> Iterator[Issue]:
         if is_cost(selected) and (error := find_target_error(selected, plan)):
             yield Issue.at("selection.metric", error)
             return
-        if plan.study and "val" in selected.split("_") and "val" not in facts.task.splits:
-            yield Issue.at("selection.metric", f"{selected} selects the winners, but there is no val set; pass one")
+        is_used = plan.study is not None or (run.tuned is not None and facts.task.needs_val_size)
+        if is_used and "val" in selected.split("_") and "val" not in facts.task.splits:
+            remedy = facts.task.advise_on_set("val")
+            yield Issue.at("selection.metric", f"{selected} selects the winners, but there is no val set; {remedy}")
     for path, name in metric_by_path.items():
         if mode_of(name, facts.task.metric_modes) is None:
             held_out = [f"{split}_{metric}" for split in ("val", "test") for metric in ("accuracy", "loss")]

@@ -21,7 +21,7 @@ from gossipsim.spec.config.auto_momentum import DEFAULT_LR
 from gossipsim.spec.config.models import DEFAULT_STRATEGY
 from gossipsim.spec.config.names import format_spec
 from gossipsim.spec.config.origins import config_error, config_errors_at
-from gossipsim.spec.config.runs import finalize_spec, get_class_attribute, replace_at
+from gossipsim.spec.config.runs import WHOLE_TEST_SET, finalize_spec, get_class_attribute, replace_at
 from gossipsim.spec.locate import locate
 from gossipsim.spec.signature import Default
 from gossipsim.strategies import FedAvg, FedBuff, GossipThenLocal, LocalOnly, LocalThenGossip
@@ -222,6 +222,8 @@ def list_taken_defaults(objects: RunObjects, facts: Facts) -> Iterator[Choice]:
             yield Choice(("trainer", "whole_rounds"), value=True)
         if _ends_with_more_nodes(objects, facts):
             yield Choice(("trainer", "ends_with_all_nodes"), value=True)
+    if facts.task.tests_on_whole_set:
+        yield Choice(("task", WHOLE_TEST_SET), value=True)
 
 
 def _may_gain_from_overlap(objects: RunObjects) -> bool:

@@ -58,6 +58,8 @@ class TaskFacts:
         plain_loop_reason: Why the data or the loss need the plain loop, or None.
         job: A line that says what the model learns from its texts.
         header_notes: Lines about the choices in reading the data, such as the entry that is the input.
+        tests_on_whole_set: Whether it is an image task without `test_size`.
+        needs_val_size: Whether such a task has no validation set, although the user has not ruled it out.
     """
 
     name: str
@@ -81,6 +83,14 @@ class TaskFacts:
     plain_loop_reason: str | None
     job: str | None
     header_notes: tuple[str, ...] = ()
+    tests_on_whole_set: bool = False
+    needs_val_size: bool = False
+
+    def advise_on_set(self, split: str) -> str:
+        """How to get the missing "val" or "test" set."""
+        if split == "val" and self.tests_on_whole_set:
+            return "set val_size of the task, such as 5000, to hold out training images"
+        return "pass one"
 
 
 @dataclass(frozen=True)

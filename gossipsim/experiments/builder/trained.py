@@ -42,12 +42,14 @@ from gossipsim.spec.config import ConfigError, Origins, RunSpec
 from gossipsim.spec.config.input_files import hash_file
 from gossipsim.spec.config.json_source import JsonSource
 from gossipsim.spec.config.origins import Anchor, locate_errors
-from gossipsim.spec.config.runs import SECTIONS
+from gossipsim.spec.config.runs import SECTIONS, WHOLE_TEST_SET
 from gossipsim.spec.given import find_object_paths
 from gossipsim.spec.introspection.own_code import iter_class_paths
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.objects.replicas import forget_original
 from gossipsim.spec.stored_paths import GIVEN
+from gossipsim.tasks import FEMNISTSupervisedTask, SVHNSupervisedTask
+from gossipsim.tasks.images import ImageTask
 from gossipsim.tasks.table import TableTask
 from gossipsim.tasks.tokenizers import set_special_tokens
 from gossipsim.trainers.buffers import (
@@ -66,6 +68,7 @@ from gossipsim.trainers.components import TrainerConfig
 from gossipsim.trainers.node_arrays import NODE_PREFIX, read_rows
 from gossipsim.utils.import_path import importing_from
 from gossipsim.utils.named_warnings import WarningText, issue_warning
+from gossipsim.utils.signatures import get_signature
 from gossipsim.world import World
 from gossipsim.world.hosting import Hosting
 
@@ -293,9 +296,26 @@ def _rebuild_config(run: Run, without: tuple[str, ...]) -> tuple[NodeConfig, Any
 def rebuild_spec(run: Run, changes: Mapping[str, Any]) -> RunSpec:
     """The specs of a stored run, with some sections replaced."""
     sections: dict[str, Any] = {name: changes.get(name, run.spec[name]) for name in SECTIONS}
+    if WHOLE_TEST_SET not in sections["task"]:
+        sections["task"] = _add_earlier_test_size(sections["task"])
     return RunSpec(
         **sections, cell=run.swept, labels=run.labels, origins=_find_origins(run), hosting=_hostings.get(run.key)
     )
+
+
+def _add_earlier_test_size(task: dict[str, Any]) -> dict[str, Any]:
+    """The spec with the `test_size` that an image task had by default up to 0.9.0. It restores the other sizes, too."""
+    params = task["params"]
+    if is_spec(params.get("train")):  # with the user's loss, the task provides only the samples
+        return task | {"params": params | {"train": _add_earlier_test_size(params["train"])}}
+    cls = locate_or_none(task["class"])
+    if not isinstance(cls, type) or not issubclass(cls, ImageTask) or issubclass(cls, FEMNISTSupervisedTask):
+        return task
+    parameter = get_signature(cls).parameters.get("test_size")
+    if parameter is None or parameter.default is not None:  # the user's subclass decides
+        return task
+    test_size = 10_000 if issubclass(cls, SVHNSupervisedTask) else 1_000
+    return task | {"params": {"test_size": test_size} | params}
 
 
 def _rebuild_factory(spec: RunSpec, trainer: object, summary: Mapping[str, Any]) -> ModelFactory:

@@ -132,7 +132,7 @@ def _find_problem(name: str, run: RunSpec) -> str | None:
             return f"no run records {field!r}{costs}"
         for split in ("val", "test"):
             if split in field.split("_") and split not in facts.task.splits:
-                return f"{field} needs a {split} set; pass one, or rank by train_loss"
+                return f"{field} needs a {split} set; {facts.task.advise_on_set(split)}, or rank by train_loss"
         needs_optimum = field in ("suboptimality", "distance", MEAN_SQUARE_DISTANCE)
         if needs_optimum and Problem(objects.data.task).optimum is None:
             return f"{field} needs a task with a known optimum; rank by train_loss instead"

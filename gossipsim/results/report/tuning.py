@@ -11,6 +11,7 @@ from gossipsim.results.cell_names import CellNames
 from gossipsim.results.cells import Cell, Run, format_tuned_value, format_tuned_values, get_metric, label_metric
 from gossipsim.results.metrics import AVERAGED_MODEL, NODE_MODELS
 from gossipsim.results.numbers import format_limits
+from gossipsim.results.report.image_splits import describe_image_splits
 from gossipsim.results.report.labels import join_names, join_words
 from gossipsim.results.report.provenance import format_count
 from gossipsim.results.report.strategies import describe_strategies
@@ -29,7 +30,12 @@ _PREFIXES = {"optimizer": "", "strategy": "strategy."}  # of parameters, since a
 
 def describe_protocol(results: Study) -> str:
     """The paragraph of :meth:`gossipsim.results.Results.protocol`."""
-    parts = [_describe_budgets(results), _describe_tuning(results), describe_strategies(results.cells)]
+    parts = [
+        describe_image_splits(results.runs),
+        _describe_budgets(results),
+        _describe_tuning(results),
+        describe_strategies(results.cells),
+    ]
     return " ".join(filter(None, parts))
 
 

@@ -26,6 +26,9 @@ from gossipsim.utils.text import Path
 SECTIONS = ("task", "model", "optimizer", "trainer", "strategy", "partition", "network", "seed")
 """The fields of a run that determine its result."""
 
+WHOLE_TEST_SET = "whole_test_set"
+"""An entry beside the params of an image task without `test_size`. A stored run that lacks it has tested on a part."""
+
 Stage = Literal["tuning", "final", "both"]
 """The purpose of a candidate's run if `selection` has seeds: it selects the winner, it is reported, or both."""
 
