@@ -24,6 +24,12 @@ _MISSING = re.compile(
     rf"(|\?+|\.{{1,3}}|…|[-–—]+|\*+|<?na>?|nan|n/a|nat|null|[-+]?inf(inity)?|{SPREADSHEET_ERROR})", re.I
 )
 
+_NAMES_LIKE_GAPS = re.compile(r"(?!(na|nan|NaN|NAN|nat|NaT|NAT|NA)$)(?i:na[nt]?)")
+"""Names such as Nan and Nat, in a letter case in which no program writes a missing value."""
+
+MAX_COMPARED_NAMES = 100
+"""Among more names, two may differ only in case by chance, as random IDs do."""
+
 _REPLACEMENTS = {"\r\n": "\n", "\r": "\n", "\ufeff": "", "\u200b": "", "\x1a": ""}
 """Line ends, zero-width blanks, byte-order marks of joined files, and the end of DOS files."""
 
@@ -92,13 +98,22 @@ def is_missing(cell: str) -> bool:
     return cell != "-" and bool(_MISSING.fullmatch(cell))
 
 
+def is_missing_text(cell: str) -> bool:
+    """Whether a cell among texts marks a missing value. Nan is a province.
+
+    >>> [is_missing_text(cell) for cell in ("nan", "NaN", "NA", "Nan", "Nat")]
+    [True, True, True, False, False]
+    """
+    return is_missing(cell) and not _NAMES_LIKE_GAPS.fullmatch(cell)
+
+
 def is_missing_name(cell: str) -> bool:
     """Whether a cell marks the missing name of a client or a site. NA is North America.
 
     >>> [is_missing_name(cell) for cell in ("", "?", "nan", "NA", "Clinic #1")]
     [True, True, True, False, False]
     """
-    return cell != "NA" and is_missing(cell)
+    return cell != "NA" and is_missing_text(cell)
 
 
 @lru_cache(maxsize=1 << 12)
@@ -126,13 +141,16 @@ def fold_spelling(name: str) -> str:
 
 
 def find_respelling(names: Iterable[str]) -> str | None:
-    """Names two of the `names` that differ only in spelling.
+    """Names two of the `names` that differ only in spelling, unless there are very many.
 
     >>> find_respelling(["Oslo", "Bern", "OSLO"])
     "'Oslo' and 'OSLO' differ only in spelling"
     """
+    distinct = dict.fromkeys(names)
+    if len(distinct) > MAX_COMPARED_NAMES:
+        return None
     spellings: dict[str, str] = {}
-    for name in names:
+    for name in distinct:
         if (other := spellings.setdefault(fold_spelling(name), name)) != name:
             return f"{other!r} and {name!r} differ only in spelling"
     return None

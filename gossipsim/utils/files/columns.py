@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.utils.files.cells import find_respelling, is_missing, is_missing_name, parse_number
+from gossipsim.utils.files.cells import find_respelling, is_missing, is_missing_name, is_missing_text, parse_number
 from gossipsim.utils.files.paths import FileError, ParameterError
 from gossipsim.utils.text import did_you_mean
 
@@ -216,7 +216,7 @@ def infer_column_type(values: Column, as_python: Callable[[str], str] = str) -> 
     numbers = _parse_numbers([as_python(text) for text in values.categories])
     if numbers is not None:
         return numbers[values.codes]
-    texts = ["" if len(text) < _MIN_PLAIN_TEXT_LENGTH and is_missing(text) else text for text in values.categories]
+    texts = ["" if len(text) < _MIN_PLAIN_TEXT_LENGTH and is_missing_text(text) else text for text in values.categories]
     return values if texts == values.categories.tolist() else build_text_column(values.codes, texts)
 
 

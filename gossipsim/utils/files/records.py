@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.utils.files.paths import FileError, read_input_file
+from gossipsim.utils.files.quotes import allow_long_cells, has_open_quote, refuse_stray_quotes
 from gossipsim.utils.text import format_install_hint
 
 MAX_DEPTH = 100
@@ -116,15 +117,25 @@ def _find_object_lines(path: str, text: str, line: int, level: int) -> list[int]
 def _parse_csv(path: str, text: str) -> list[Record]:
     text = re.sub(r'\A"?sep=."?(?=\r?\n)', "", text)  # Excel's hint
     delimiter = max(",\t;|", key=text.lstrip().partition("\n")[0].count)
-    limit = csv.field_size_limit(len(text) + 1)
-    try:
-        return _parse_rows(path, text, delimiter, quoted=True)
-    except FileError:
-        if delimiter != "\t":
-            raise
-        return _parse_rows(path, text, delimiter, quoted=False)  # in many TSV files, quotes are part of the text
-    finally:
-        csv.field_size_limit(limit)
+    with allow_long_cells(text):
+        try:
+            records = _parse_rows(path, text, delimiter, quoted=True)
+        except FileError:
+            if delimiter != "\t":
+                raise
+            return _parse_rows(path, text, delimiter, quoted=False)  # in many TSV files, quotes are part of the text
+        if has_open_quote(text):
+            _check_quotes(path, text, delimiter)
+    return records
+
+
+def _check_quotes(path: str, text: str, delimiter: str) -> None:
+    """Raises FileError if stray quotes join several rows."""
+    lines = list(io.StringIO(text, newline=""))
+    reader = csv.reader(lines, delimiter=delimiter)
+    rows = [(row, reader.line_num) for row in reader]
+    width = next((len(row) for row, _ in reversed(rows) if any(row)), 0)
+    refuse_stray_quotes(path, lines, rows, width, lambda line: line.split(delimiter))
 
 
 def _parse_rows(path: str, text: str, delimiter: str, *, quoted: bool) -> list[Record]:

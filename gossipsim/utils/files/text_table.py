@@ -30,6 +30,7 @@ from gossipsim.utils.files.columns import (
     to_column,
 )
 from gossipsim.utils.files.paths import FileError, ParameterError
+from gossipsim.utils.files.quotes import allow_long_cells, has_open_quote, refuse_stray_quotes
 
 Row = Sequence[str]
 ClassifyColumns = Callable[[Columns], tuple[Collection[int], Collection[int]]]
@@ -93,6 +94,7 @@ def read_text_table(
     try:
         text, detected = decode_file(content, encoding)
         lines = Lines(path, text, delimiter, comments=matrix, digit_groups=square)
+        lines.check_quotes()
         table = lines.read_table(find_header(lines, header, matrix=matrix, square=square), classify)
     except FileError:
         raise
@@ -169,6 +171,18 @@ class Lines:
         """The most common number of cells. The larger one wins a tie, since titles are shorter than rows."""
         counts = Counter(len(row) for row, _ in self.head if not (has_comments and _COMMENT_START.match(row[0])))
         return max(counts, key=lambda width: (counts[width], width), default=0)
+
+    def check_quotes(self) -> None:
+        """Raises FileError if stray quotes join several rows."""
+        if not has_open_quote(self.text):
+            return
+        lines = self.text.split("\n")
+
+        def split_without_quotes(line: str) -> Row:
+            return next(_split_rows([line.replace('"', "")], self.delimiter))[0]
+
+        with allow_long_cells(self.text):
+            refuse_stray_quotes(self.path, lines, _split_rows(lines, self.delimiter), self.width, split_without_quotes)
 
     def rows(self, start: int = 0) -> Iterator[tuple[list[str], int]]:
         """The rows after line `start`, each with the number of its last line; without comments and empty rows."""

@@ -128,3 +128,9 @@ def test_text_files_are_decompressed_and_decoded(tmp_path):
     assert TextTask(str(tmp_path), context=8).groups.names == ("packed.txt.gz", "plain.txt", "utf16.txt")
     with pytest.raises(ValueError, match=r"cover.jpg is not text"):
         TextTask(str(tmp_path / "cover.jpg"), context=8)
+
+
+@pytest.mark.parametrize("names", [["Nan", "Nat", "Phrae"], ["vaww", "vAwW", *(f"id{k}" for k in range(100))]])
+def test_names_that_resemble_mistakes_are_groups(names, tmp_path):
+    task = TableTask(table(tmp_path / "t.csv", names), target="y", groups="who")
+    assert sorted(task.groups.names) == sorted(names)
