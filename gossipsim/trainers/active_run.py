@@ -12,6 +12,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import select_personal
 from gossipsim.spec.objects.gaps import fill_gaps, has_gaps
 from gossipsim.spec.objects.state import find_held_objects
+from gossipsim.spec.signature import Default
 from gossipsim.strategies import FedAvg, FedBuff
 from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
 from gossipsim.tasks.functions import FunctionTask
@@ -22,6 +23,7 @@ from gossipsim.trainers.budget import Budget
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.components import Components
 from gossipsim.trainers.divergence import Diverged, DivergenceCheck
+from gossipsim.trainers.early_stopping import MetricScheduler
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.loop import TrainingLoop
@@ -177,10 +179,18 @@ class ActiveRun:
         algorithm = self.components.algorithm
         # These options ignore an evaluation that the user has placed within a round, so it is repeated at its end.
         has_targets = self.components.run.has_targets or self.callbacks.targets.has_targets
-        repeats = has_targets or trainer.patience is not None or trainer.keep_best
-        waits = trainer.waits_for_rounds(algorithm.nodes)
+        repeats = has_targets or self.callbacks.watcher is not None
+        waits = trainer.waits_for_rounds(algorithm.nodes) or self._evaluates_for_scheduler()
         has_local_steps = waits and takes_local_steps(algorithm.strategy, self._count_steps(), algorithm.seed)
         return RoundEnds(self.nodes, self.recorder, waits=waits, repeats=repeats, has_local_steps=has_local_steps)
+
+    def _evaluates_for_scheduler(self) -> bool:
+        """Whether `eval_every` has the default 1 for ReduceLROnPlateau, which needs only the ends of rounds."""
+        trainer = self.trainer
+        if self.callbacks.watcher is None or trainer.callbacks or not isinstance(trainer.eval_every, Default):
+            return False
+        has_scheduler = any(isinstance(scheduler, MetricScheduler) for scheduler in self.nodes.engine.schedulers)
+        return self.components.algorithm.nodes > 1 and self.nodes.holds_anywhere(has_scheduler)
 
     def train(self, checkpoints: Checkpointing) -> str:
         """Trains from the start, or from the newest checkpoint, to the end. Returns the run's status."""

@@ -32,7 +32,7 @@ def copy_node_models(reported: ReportedModel) -> list[dict[str, Tensor]]:
 
 
 class MetricScheduler:
-    """A scheduler such as ReduceLROnPlateau. It steps after each evaluation, with the watched metric."""
+    """A scheduler such as ReduceLROnPlateau. It steps with the watched metric, at evaluations between rounds."""
 
     def __init__(self, scheduler: Any) -> None:
         self.scheduler = scheduler
@@ -48,9 +48,9 @@ class MetricScheduler:
 
 
 class MetricWatcher(Callback):
-    """Passes a metric to the schedulers, and tracks its best evaluation. That of the initial model does not count.
+    """Passes a metric to the schedulers, and tracks its best evaluation.
 
-    For `patience` and `keep_best`, neither do those within a round.
+    The evaluation of the initial model does not count, and neither do those within a round.
 
     Attributes:
         best: Its "step" and "value"; empty before the first one.
@@ -74,9 +74,11 @@ class MetricWatcher(Callback):
 
     def on_evaluation(self, run: Training, record: Mapping[str, Any]) -> None:
         value = self._read_metric(record)
-        decides_result = self._patience is not None or self._keeps_model
-        if not run.step or (decides_result and WITHIN_ROUND in record):
+        if not run.step or WITHIN_ROUND in record:
             return
+        for scheduler in run.nodes.engine.schedulers:
+            if isinstance(scheduler, MetricScheduler):
+                scheduler.scheduler.step(value)
         if self._is_better(value):
             self.best = {"step": run.step, "value": value}
             self.stale = 0
@@ -98,11 +100,6 @@ class MetricWatcher(Callback):
         self.model = reported.gather_model()
         if self._keeps_nodes and (reported.has_personal_models or not reported.is_model_mean_of_nodes):
             self.node_models = copy_node_models(reported)
-
-    def step_schedulers(self, run: Training, record: Mapping[str, Any]) -> None:
-        for scheduler in run.nodes.engine.schedulers:
-            if isinstance(scheduler, MetricScheduler):
-                scheduler.scheduler.step(self._read_metric(record))
 
     def _read_metric(self, record: Mapping[str, Any]) -> float:
         """The metric in a record of history.jsonl; NaN if it is undefined. Raises ValueError if it is not recorded."""

@@ -49,7 +49,6 @@ class RecordWriter:
     epoch_length: int
     background: BackgroundRecords | None = None
     _last_loss: float | None = field(default=None, init=False)
-    _scheduled_step: int = field(default=0, init=False)  # of the last evaluation that was not a repetition
     _kept_batch_loss: tuple[float, bool] | None = field(default=None, init=False)
 
     def write_start(self) -> None:
@@ -207,7 +206,6 @@ class RecordWriter:
         """Evaluates, and shows the record to the callbacks. `is_last`: it is already known that no step follows."""
         clock = self.nodes.step_clock
         has_step_record = self.schedule.logs(clock.step, clock.total)  # before a callback lowers the total
-        is_scheduled = self._count_as_scheduled(is_last=is_last)
         evaluated_steps = 1 + clock.step - (self.round_ends.postponed_step or clock.step)
 
         self.timer.begin_evaluation()
@@ -223,7 +221,7 @@ class RecordWriter:
         self.round_ends.write("history", record)
 
         stops = self.divergence.judge(record["train_loss"], state)
-        self.callbacks.on_evaluation(record, is_scheduled=is_scheduled)
+        self.callbacks.on_evaluation(record)
         if self.nodes.guard.has_monitoring_failed:  # possibly in these callbacks
             stops = self.divergence.judge(record["train_loss"], state)
         ends_run = stops or clock.step >= clock.total
@@ -246,15 +244,6 @@ class RecordWriter:
             self._write_step(self.schedule.fields, state)
         if stops:
             raise Diverged
-
-    def _count_as_scheduled(self, *, is_last: bool) -> bool:
-        """Returns False for the evaluation of step 0, and for a repetition at the end of a round."""
-        clock = self.nodes.step_clock
-        is_due = self.round_ends.postponed_step is not None or self.schedule.evaluates(clock.step, clock.total)
-        if clock.step > self._scheduled_step and (is_last or is_due):
-            self._scheduled_step = clock.step
-            return True
-        return False
 
     def _is_within_round(self) -> bool:
         """Whether the averaged model is an average for which nothing has been sent."""

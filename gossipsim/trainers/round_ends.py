@@ -4,7 +4,8 @@ Between two exchanges, nothing was sent for the averaged model, and the nodes' o
 for an arbitrary number of steps. So the evaluations of epochs and of "auto" are postponed to the end of their round.
 
 A number or "log" as `eval_every` places them exactly. Those within a round get the mark `within_round`. Targets,
-early stopping and the best model ignore them. With one of these, the evaluation is repeated at the end of its round.
+early stopping, the best model and ReduceLROnPlateau ignore them. With one of these, the evaluation is repeated at the
+end of its round.
 
 A round may end with a gradient, and the trainer records before that gradient. Such a step only looks like one within
 the round. Marked records are therefore held back until the round has shown whether another step follows.

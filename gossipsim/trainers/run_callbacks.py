@@ -116,12 +116,9 @@ class RunCallbacks:
                 )
             record.update(metrics)
 
-    def on_evaluation(self, record: Mapping[str, Any], *, is_scheduled: bool) -> None:
+    def on_evaluation(self, record: Mapping[str, Any]) -> None:
         for callback in self._callbacks:
             callback.on_evaluation(self._training, record)
-        # A repeated evaluation must not change training, so ReduceLROnPlateau does not see it.
-        if self.watcher is not None and is_scheduled:
-            self.watcher.step_schedulers(self._training, record)
 
     def gather_warnings(self) -> list[str]:
         """Warnings about callbacks that have asked to stop, but not on the first process."""

@@ -127,13 +127,15 @@ def test_best_model_is_one_of_the_server(train):
 
 
 @pytest.mark.slow
-def test_repetitions_do_not_step_a_plateau_scheduler(train):
+@pytest.mark.parametrize("options", [{"eval_every": 1}, {"eval_every": 3}, {"eval_every": 3, "keep_best": True}, {}])
+def test_a_plateau_scheduler_steps_at_the_ends_of_rounds(options, train_epochs):
     scheduler = partial(torch.optim.lr_scheduler.ReduceLROnPlateau, patience=0, factor=0.5, threshold=0.9)
-    plain, repeated = (
-        train(METHODS["FedAvg"][0], schedule=scheduler, **option).runs[0] for option in ({}, {"keep_best": True})
-    )
-    assert len(repeated.history) > len(plain.history)
-    assert repeated.summary["params_sha256"] == plain.summary["params_sha256"]
+    options = {"schedule": scheduler, "steps": 12, "overrides": {"trainer.params.log": {"learning_rate": 1}}} | options
+    (run,) = train_epochs(METHODS["FedAvg"][0], epochs=None, **options).runs
+    # The first round sets the best loss, and the second one misses the threshold.
+    assert [record["learning_rate"] for record in run.steps[1:]] == [LR] * 8 + [LR / 2] * 4
+    if "eval_every" not in options:
+        assert list_marks(run) == [(step, False) for step in (0, 4, 8, 12)]
 
 
 @pytest.mark.slow

@@ -116,15 +116,6 @@ def test_the_last_step_has_all_records_however_the_run_ends(tmp_path, lr, option
     assert {list_steps(records) for records in (run.history, run.steps, run.nodes)} == {f"0 {last}"}
 
 
-def test_a_plateau_scheduler_does_not_see_repeated_evaluations(tmp_path):
-    never_satisfied = spec(
-        "torch.optim.lr_scheduler.ReduceLROnPlateau", patience=0, factor=0.5, threshold=1e9, threshold_mode="abs"
-    )
-    options = {"steps": 7, "eval_every": 2, "keep_best": True, "log": {"learning_rate": 1}}
-    run = fit(tmp_path, options, strategy=LOCAL, optimizer=SGD | {"schedule": never_satisfied})
-    assert [record["learning_rate"] for record in run.steps] == [0.05] * 5 + [0.025] * 2 + [0.0125]
-
-
 def test_result_has_the_nodes_or_their_mean(tmp_path):
     whole = fit(tmp_path, {"keep_best": True, "tol": 1e-30})
     rows = whole.arrays["params"]

@@ -66,7 +66,7 @@ class TrainerOptions:
             25, ..., ten per decade. With "auto", and by default with `epochs`, an evaluation waits for the end of its
             round. With `steps`, the default is "auto". It is 1 with `until`, `tol`, `targets`, `patience`,
             `keep_best`, `watch`, a cost or a best value in `rank_by` or `selection`, a callback, or a scheduler that
-            needs a metric.
+            needs a metric. With such a scheduler and no callback, that default also waits for the end of the round.
         init: Initial parameters: "same" on all nodes, or "independent" draws.
         engine: How a process computes the gradients of its nodes. "loop": one node after the other, with PyTorch's
             bits. "stacked": all nodes at once. "closed" (linear models) and "fast" (neural networks): compiled code,
