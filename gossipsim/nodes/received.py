@@ -1,4 +1,4 @@
-"""What the clients of an asynchronous server have received: a model, its buffers and the scheduled rates of that time.
+"""What the clients of an asynchronous server have received: a model, its buffers and the scheduled values of that time.
 
 A client's steps are computed only when its result arrives, so they must start from these values. Each operation touches
 the rows of the given clients only, so its cost does not grow with the number of clients.
@@ -14,10 +14,16 @@ import torch
 from gossipsim.network import Mask
 from gossipsim.nodes.nodes import Nodes
 
+Group = dict[str, Any]
+
+_RATES = "received rates"
+_SETTINGS = "received settings"
+
 
 class Received:
     """What each client of an asynchronous server has received: a model, its buffers and the learning rates.
 
+    The rates include the optimizer's other numbers that a schedule may change, such as the momentum.
     The state is in `nodes.rows`, so checkpoints have it. Clients are masks (N,). `FedBuff` is an example.
 
     Attributes:
@@ -27,6 +33,9 @@ class Received:
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
         self.models = nodes.rows("received")
+        if nodes.engine.schedulers and not nodes.has_rows(_SETTINGS):  # a loaded state may have only the rates
+            for k in range(len(nodes)):
+                self._keep_numbers(k, _SETTINGS)
 
     @property
     def buffers(self) -> torch.Tensor:
@@ -50,30 +59,26 @@ class Received:
     def keep_rates(self, clients: Mask) -> None:
         """Stores the current learning rates of these clients."""
         for k in self.list_rows(clients):
-            if groups := self._list_groups(k):
-                rates = self._get_rates(len(groups))
-                rates[k] = rates.new_tensor([float(group["lr"]) for group in groups])
+            for name in (_RATES, _SETTINGS):
+                self._keep_numbers(k, name)
 
     @contextmanager
     def restore(self, client: Mask) -> Iterator[None]:
         """A context for the steps of a client, within `nodes.only`. It starts with what the client has received."""
         nodes = self._nodes
         rows = self.list_rows(client)
-        current_rates = []
+        replaced = []
         for k in rows:
             nodes.X[k] = self.models[k]
             if nodes.shared_buffers:
                 nodes.write_buffers(self.buffers[k])
-            if groups := self._list_groups(k):
-                for group, rate in zip(groups, self._get_rates(len(groups))[k].tolist(), strict=True):
-                    if float(group["lr"]) != rate:
-                        current_rates.append((group, group["lr"]))
-                        group["lr"] = rate
+            for name in (_RATES, _SETTINGS):
+                replaced += self._restore_numbers(k, name)
         try:
             yield
         finally:
-            for group, rate in current_rates:
-                group["lr"] = rate
+            for group, key, current in replaced:
+                group[key] = current
         if nodes.shared_buffers and rows:
             self.buffers[rows] = nodes.read_buffers_of(rows)
 
@@ -83,13 +88,47 @@ class Received:
             self.models[k].sub_(self._nodes.X[k])
         return self.models
 
-    def _get_rates(self, groups: int) -> torch.Tensor:
-        return self._nodes.rows("received rates", groups, torch.float64)
+    def _keep_numbers(self, k: int, name: str) -> None:
+        numbers = [number for group, key in self._list_entries(k, name) for number in _to_floats(group[key])]
+        if numbers:
+            rows = self._nodes.rows(name, len(numbers), torch.float64)
+            rows[k] = rows.new_tensor(numbers)
 
-    def _list_groups(self, k: int) -> list[dict[str, Any]]:
-        """The parameter groups whose learning rate a schedule changes. Reading a stored rate waits for a GPU."""
+    def _restore_numbers(self, k: int, name: str) -> list[tuple[Group, str, Any]]:
+        """Gives the k-th optimizer the values that its client has received. Returns those that this replaces."""
+        entries = self._list_entries(k, name)
+        if not entries:
+            return []
+        width = sum(len(_to_floats(group[key])) for group, key in entries)
+        stored = iter(self._nodes.rows(name, width, torch.float64)[k].tolist())
+        replaced = []
+        for group, key in entries:
+            current = _to_floats(group[key])
+            received = [next(stored) for _ in current]
+            if received != current:
+                replaced.append((group, key, group[key]))
+                group[key] = tuple(received) if isinstance(group[key], tuple | list) else received[0]
+        return replaced
+
+    def _list_entries(self, k: int, name: str) -> list[tuple[Group, str]]:
+        """The entries of parameter groups in the named rows; none without a schedule. Reading rows waits for a GPU."""
         engine = self._nodes.engine
         if not engine.schedulers:
             return []
-        optimizers = engine.optimizers
-        return [group for group in optimizers[k].param_groups if group.get("lr") is not None]
+        optimizer = engine.optimizers[k]
+        keys = ["lr"]
+        if name == _SETTINGS:  # the defaults are the same for all nodes, but groups can gain entries during training
+            defaults = getattr(optimizer, "defaults", {})
+            keys = [key for key, value in defaults.items() if key != "lr" and _is_numeric(value)]
+        return [(group, key) for group in optimizer.param_groups for key in keys if group.get(key) is not None]
+
+
+def _is_numeric(value: object) -> bool:
+    """Whether a setting is a number, or several such as Adam's `betas`."""
+    if isinstance(value, tuple | list):
+        return all(isinstance(item, float) for item in value)
+    return type(value) in (int, float)
+
+
+def _to_floats(value: Any) -> list[float]:
+    return list(map(float, value)) if isinstance(value, tuple | list) else [float(value)]

@@ -10,8 +10,8 @@ The server then sends x to the same client, or with a smaller `concurrency` to a
 simulated, even under torchrun: it follows the links, and is random without them.
 
 A round ends with an update of x. `steps`, `eval_every` and schedules count these updates. A client uses the learning
-rate of the version that it has received, and keeps the state of its optimizer. Each evaluation records `delay_mean` and
-`delay_max` of the results in the updates since the previous one.
+rate and the momentum of the version that it has received, and keeps the state of its optimizer. Each evaluation records
+`delay_mean` and `delay_max` of the results in the updates since the previous one.
 
 `buffer=1, staleness=0` is asynchronous SGD, and an `outer_optimizer` with Nesterov momentum gives asynchronous DiLoCo.
 Biased: if the clients' data differ, x leans toward the fast ones. One node: the plain optimizer, up to rounding.

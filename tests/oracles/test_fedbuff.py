@@ -83,6 +83,29 @@ def test_a_client_uses_the_rate_of_the_version_that_it_has_received():
     assert_ends_with(run, list(itertools.islice(simulate(2, rate=lambda version: 0.1 * 0.8**version), 10))[-1])
 
 
+def test_a_client_uses_the_momentum_of_the_version_that_it_has_received():
+    schedule = partial(torch.optim.lr_scheduler.OneCycleLR, max_lr=0.1, total_steps=12)
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.1, momentum=0.9)
+    scheduler = schedule(optimizer)
+    settings = []
+    for _ in range(10):
+        settings.append(dict(optimizer.param_groups[0]))
+        optimizer.step()
+        scheduler.step()
+
+    x, velocities = np.zeros(3), np.zeros((4, 3))
+    trips = np.array(COMPUTE) + 0.1
+    queue = sorted((trips[i], i, 0, x) for i in range(4))
+    for version in range(1, 11):
+        time, i, received, start = heapq.heappop(queue)
+        velocities[i] = settings[received]["momentum"] * velocities[i] + start - CENTERS[i]
+        x = x - settings[received]["lr"] * velocities[i]
+        heapq.heappush(queue, (time + trips[i], i, version, x))
+    sgd = partial(torch.optim.SGD, momentum=0.9)
+    run = minimize(FedBuff(buffer=1, staleness=0), steps=10, optimizer=sgd, schedule=schedule)
+    assert_ends_with(run, (time, x, None, None))
+
+
 def test_a_schedule_counts_updates_without_being_told():
     schedule = partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.5)
     options = {
