@@ -39,7 +39,7 @@ from gossipsim.spec.introspection.loaded_code import describe_edited_modules
 from gossipsim.utils.freed_memory import reduce_garbage_collection
 from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.utils.named_warnings import hide_warnings
-from gossipsim.utils.spelling import PYTHON, PYTHON_WITH_FILE, spell_option, spell_setting, use_spelling
+from gossipsim.utils.spelling import PYTHON, PYTHON_WITH_FILE, spell_entry, spell_option, spell_setting, use_spelling
 from gossipsim.utils.thread_binding import warn_about_binding
 from gossipsim.utils.waiting import explain_wait
 
@@ -245,6 +245,7 @@ def check_plan(plan: Plan, options: Options) -> CheckedPlan:
     from gossipsim.world.gpus import forget_successful_fork
 
     refuse_default_device()
+    _refuse_autocast(plan)
     if is_under_torchrun() and (problems := _check_process_count(plan, options)):
         raise ConfigError(problems)  # before the ranks connect to load their data
     note_inputs(plan.runs)
@@ -291,6 +292,19 @@ def refuse_default_device() -> None:
         problem = f'torch.set_default_device("{device}") is in effect, but a run needs the CPU as the default device'
         remedy = "remove that line, or call torch.set_default_device(None) first"
         raise ConfigError([f"{problem}; {remedy}. To train on a GPU, use {spell_option('device', 'cuda')}"])
+
+
+def _refuse_autocast(plan: Plan) -> None:
+    """Raises ConfigError within the caller's autocast, whose 16-bit copies of the weights would never be renewed."""
+    import torch
+
+    from gossipsim.spec.config import ConfigError
+
+    may_use_gpu = any(run.trainer["params"].get("device", "cpu") != "cpu" for run in plan.runs)
+    if torch.is_autocast_enabled("cpu") or (may_use_gpu and torch.is_autocast_enabled("cuda")):
+        problem = "torch.autocast is in effect, and would keep computing with the initial weights"
+        remedy = f"for mixed precision, set {spell_entry('trainer.params.precision', 'bf16')}"
+        raise ConfigError([f"{problem}; move the call out of that block, and {remedy}"])
 
 
 def refuse_own_loop(config: str | Path | Mapping[str, Any]) -> None:

@@ -243,3 +243,14 @@ def test_train_reports_warnings_of_new_and_stored_runs_once(capsys, monkeypatch)
         assert [text[:19] for text in expected] == ["topology: Graph wit", "seen during the run"]
         assert {printed.count(text) for text in expected} == {1}
     assert results.directory.name == "exp_0001"
+
+
+@pytest.mark.slow
+def test_a_call_within_autocast_is_refused_but_its_model_loads(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    options = {"nodes": 2, "steps": 1, "engine": "loop"}
+    results = gs.train("MLP", "DigitsSupervisedTask", **options)
+    with torch.autocast("cpu", torch.bfloat16):
+        with pytest.raises(gs.ConfigError, match=r"torch.autocast is in effect.*precision"):
+            gs.train("MLP", "DigitsSupervisedTask", **options)
+        assert results.model()(torch.zeros(1, 1, 8, 8)).shape == (1, 10)

@@ -244,7 +244,9 @@ def _compute_outputs(model: nn.Module, input_shape: Any) -> list[float]:
     values = [tensor.data for tensor in (*parameters, *buffers)]
     attributes = read_attributes(model)
     outputs = []
-    with single_thread_mode(), seeded(0, None, "fingerprint"):  # stored outputs depend on the name of this stream
+    full_precision = torch.autocast("cpu", enabled=False)  # the user may load a model within their own autocast
+    # Stored outputs depend on the name of the stream.
+    with single_thread_mode(), seeded(0, None, "fingerprint"), full_precision:
         for p in parameters:
             p.data = torch.randn(p.shape, dtype=p.dtype) / math.sqrt(max(1, math.prod(p.shape[1:])))
         for buffer in buffers:
