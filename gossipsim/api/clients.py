@@ -127,7 +127,8 @@ def _read_leaf(role: str, data: Any) -> Clients | None:
     try:
         for content in [json.loads(file.read_bytes()) for file in files] or [data]:
             for name in content.get("users", content["user_data"]):
-                samples = content["user_data"][name]
+                by_user = content["user_data"]
+                samples = by_user[name] if name in by_user else by_user[str(name)]  # JSON's keys are strings
                 if len(samples["y"]):
                     clients[name] = np.asarray(samples["x"]), np.asarray(samples["y"])
     except (ValueError, KeyError, TypeError, RecursionError) as error:

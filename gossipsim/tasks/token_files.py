@@ -175,6 +175,13 @@ _HEADER_WORDS = 256
 """Length of such a file's header in 32-bit integers. The third one is the number of tokens."""
 
 
+def _are_halves(low: np.ndarray[Any, Any], high: np.ndarray[Any, Any]) -> bool:
+    """Whether the even and the odd tokens are parts of wider ones. In a real text, both have the same range."""
+    if not high.any():
+        return bool(low.any())
+    return bool(high.max() < _MAX_HIGH_HALF <= low.max() >> 4)
+
+
 def _open_binary_tokens(file: Path) -> np.memmap[Any, Any]:
     """The tokens in a binary file, with or without the header of llm.c.
 
@@ -201,6 +208,8 @@ def _open_binary_tokens(file: Path) -> np.memmap[Any, Any]:
         raise FileError(f"{file} has {size} bytes, which is not a multiple of the 2 bytes per token")
     tokens = np.memmap(file, dtype="<u2", mode="r")
     low, high = tokens[: 1 << 20 : 2], tokens[1 : 1 << 20 : 2]
-    if len(tokens) % 2 == 0 and size and high.max() < _MAX_HIGH_HALF <= low.max() >> 4:
-        raise FileError(f"{file} seems to contain 32-bit tokens, but .bin files have 16-bit tokens; save them as .npy")
+    if len(tokens) % 2 == 0 and size and _are_halves(low, high):
+        raise FileError(
+            f"{file} seems to contain 32-bit tokens or wider ones, but .bin files have 16-bit tokens; save them as .npy"
+        )
     return tokens

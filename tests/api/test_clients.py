@@ -70,6 +70,12 @@ def test_leaf_files_give_one_node_per_client(test_names, tmp_path):
     assert results.runs[0].history[0]["test_loss"] == pytest.approx(cross_entropy(build()(X), Y).item())
 
 
+@pytest.mark.slow
+def test_leaf_users_may_be_integers(tmp_path):
+    (tmp_path / "train.json").write_text(json.dumps(make_leaf([3, 17, 20])))
+    assert_one_step(gs.train(build(), tmp_path / "train.json", **ONE_STEP))
+
+
 def test_damaged_leaf_file_is_named(tmp_path):
     (tmp_path / "train.json").write_text(json.dumps(make_leaf())[:200])
     with pytest.raises(ConfigError, match="train: not in LEAF's format"):

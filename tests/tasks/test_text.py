@@ -179,9 +179,10 @@ def test_files_of_llm_c_begin_with_a_header(magic: int, kind: str, tmp_path: Pat
 
 def test_bin_files_without_16_bit_tokens_are_rejected(tmp_path: Path) -> None:
     path = tmp_path / "tokens.bin"
-    (np.arange(2000, dtype="<u4") * 50).tofile(path)
-    with pytest.raises(ValueError, match="seems to contain 32-bit tokens"):
-        TextTask(str(path), context=10)
+    for tokens in (np.arange(2000, dtype="<u4") * 50, np.arange(2000, dtype="<u4") % 65, np.arange(2000) % 65):
+        tokens.tofile(path)
+        with pytest.raises(ValueError, match="seems to contain 32-bit tokens"):
+            TextTask(str(path), context=10)
     path.write_bytes(bytes(1001))
     with pytest.raises(ValueError, match="has 1001 bytes"):
         TextTask(str(path), context=10)
