@@ -13,13 +13,14 @@ import json
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self, cast
 
 import numpy as np
 
 from gossipsim.network.clock import EdgeModel, Ids, Mask, NodeModel, Seconds
 from gossipsim.spec.ranges import NonNegative, Positive, Probability
 from gossipsim.spec.signature import checked, keeps_arguments
+from gossipsim.utils.files.cells import split_numbers
 from gossipsim.utils.spelling import spell_value
 from gossipsim.utils.streams import draws
 
@@ -97,12 +98,14 @@ class Table:
         had_gaps: Whether it was given with empty cells.
         label_warnings: Warnings about ignored labels.
         unsorted_labels: Integer labels as they were written, if the table was sorted by them.
+        client_ids: Numbers that name the sites only if the clients have exactly these names.
     """
 
     site_names: tuple[str, ...] = ()
     had_gaps = False
     label_warnings: tuple[str, ...] = ()
     unsorted_labels: tuple[str, ...] = ()
+    client_ids: tuple[str, ...] = ()
 
     def select(self, sites: list[int]) -> Self:
         """A copy whose site i is ``sites[i]``."""
@@ -139,15 +142,25 @@ class PerNode(Table):
 
     Args:
         values: One value per node, >= 0: a list, an array or a tensor, or a dict or Series with the nodes' names.
+            Integers in the index of a Series count only if they are exactly the clients' names.
     """
 
-    def __init__(self, values: Sequence[float] | Mapping[str, float]) -> None:
-        if isinstance(values, Mapping):
-            names = sorted(values)  # the keys of runs ignore the order of a dict
+    def __init__(self, values: Sequence[float] | Mapping[str, float] | Mapping[int, float]) -> None:
+        labels = list(values.keys()) if hasattr(values, "keys") else []
+        names = list(map(str, labels))
+        are_texts = all(isinstance(label, str) for label in labels)
+        are_positions = set(names) == set(map(str, range(len(names))))
+        if isinstance(values, Mapping) or (labels and are_texts and are_positions):
+            by_name = {str(label): value for label, value in cast("Any", values).items()}
+            names = sorted(by_name, key=lambda name: (split_numbers(name), name))  # runs' keys ignore a dict's order
+            values = [by_name[name] for name in names]
             self._set_names(names)
-            values = [values[name] for name in names]
-        elif hasattr(values, "keys") and all(isinstance(label, str) for label in values.keys()):  # noqa: SIM118
-            self._set_names(values.keys())  # numbers in the index of a Series are usually those of its rows
+            if are_positions:
+                self.client_ids = tuple(names)
+        elif are_texts:
+            self._set_names(names)
+        elif to_names(names):  # the numbers in the index of a Series may also be those of its rows
+            self.client_ids = tuple(names)
         self._values: Seconds = np.array([_check_number("values", _to_python(value)) for value in values])
 
     def has_positions(self) -> bool:
@@ -268,7 +281,7 @@ class Trace(Table):
     """Measured values: column i belongs to node i, row k to the node's k-th step or to the k-th exchange.
 
     The rows repeat after the last one. Messages have the value of their sender. Headings are matched with the names of
-    the nodes.
+    the nodes. A last column of remarks is ignored.
 
     Args:
         path: File with numbers >= 0: ``.npy`` (timedelta64 is converted to seconds), or a text table such as ``.csv``
@@ -502,7 +515,7 @@ def _read_cached(path: str, by_pairs: bool, state: tuple[int, ...]) -> Measureme
     from gossipsim.network.graph_files.measurements import Measurements, read_file
     from gossipsim.utils.files.numbers import read_numbers
 
-    return read_file(path) if by_pairs else Measurements(*read_numbers(path))
+    return read_file(path) if by_pairs else Measurements(*read_numbers(path, ignores_remarks=True))
 
 
 def _to_table(name: str, values: object) -> Seconds:

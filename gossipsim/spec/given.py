@@ -19,6 +19,7 @@ import sys
 import types
 import weakref
 from collections.abc import Callable
+from numbers import Integral
 from typing import Any
 
 from gossipsim.spec.build import iter_nested
@@ -217,6 +218,9 @@ def _convert_params(path: str, params: dict[str, Any]) -> dict[str, Any] | None:
     if any(is_instance(param, "torch.optim", "Optimizer") for param in params.values()):
         return None  # as a nested spec, it would be called like its class
     converted = params | {name: array.tolist() for name, array in arrays.items()}
+    for name, param in params.items():
+        if type(param) is dict and all(isinstance(key, Integral) for key in param):  # JSON's keys are strings
+            converted[name] = {str(key): value for key, value in param.items()}
     scalars = {name: param for name, param in converted.items() if isinstance(param, int | float | str)}
     problems = find_signature_problems({"class": path, "params": scalars}, offered=converted)  # such as 1 for True
     if problems or _has_non_finite([*converted.values()]):

@@ -81,6 +81,29 @@ def test_all_nodes_take_part_in_events_if_steps_are_free():
     np.testing.assert_array_equal(*parameters)
 
 
+IDS = [17, 40, 34, 10, 2]
+
+
+@pytest.mark.parametrize(
+    ("values", "clients", "expected"),
+    [
+        ({str(k): k for k in range(12)}, None, list(range(12))),
+        ({f"worker_{k}": k for k in range(12)}, None, list(range(12))),
+        ({k: k for k in range(N)}, [3, 1, 4, 0, 2], [3, 1, 4, 0, 2]),
+        ({k: k for k in IDS}, IDS, IDS),
+        (pd.Series(sorted(IDS), sorted(IDS)), IDS, IDS),
+        (pd.Series([4, 3, 2, 1, 0], [4, 3, 2, 1, 0]), [0, 1, 2, 3, 4], [0, 1, 2, 3, 4]),
+        (pd.Series([4, 3, 2, 1, 0], [4, 3, 2, 1, 0]), SITES, [4, 3, 2, 1, 0]),  # the numbers of a sorted frame's rows
+    ],
+)
+def test_each_client_gets_the_value_of_its_number(values, clients, expected):
+    task = spec(f"{__name__}.Clients", names=clients)
+    document = config(task=task, model="LogisticRegression", nodes=len(expected))
+    document["network"]["links"] = Links(compute=PerNode(values))
+    objects, _ = probe(plan(document).runs[0])
+    assert objects.algorithm.links.link_models["compute"].list_values().tolist() == expected
+
+
 def draw_table(rng, low, high):
     return pd.DataFrame(rng.uniform(low, high, (N, N)), SITES, SITES).mask(np.eye(N, dtype=bool))
 

@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 import torch
 
-from gossipsim.network import Lazy, Links, Network, PerEdge, PerNode, edge_list, ring
+from gossipsim.network import Lazy, Links, Network, PerEdge, PerNode, Trace, edge_list, ring
 from gossipsim.network.graph_files.measurements import read_file
 from gossipsim.network.spectrum import as_matrix
 
@@ -187,3 +187,13 @@ def test_values_with_units_are_not_remarks(tmp_path):
     (tmp_path / "pings.csv").write_text("from,to,loss,time\nOslo,Bern,0,30 ms\nOslo,Lima,1,90 ms\n")
     with pytest.raises(ValueError, match="name the columns sender, receiver and value"):
         read_file(str(tmp_path / "pings.csv"))
+
+
+def test_trace_ignores_a_column_of_remarks(tmp_path):
+    path = tmp_path / "trace.csv"
+    path.write_text("Oslo,Bern,remark\n0.5,2,\n0.25,3,2nd try\n1,4,after a restart\n")
+    trace = Trace(str(path))
+    assert (trace.site_names, trace.matrix.tolist()) == (("Oslo", "Bern"), [[0.5, 2], [0.25, 3], [1, 4]])
+    path.write_text("Oslo,Bern,Rome\n0.5,2,1\n0.25,3,timeout\n1,4,2\n")
+    with pytest.raises(ValueError, match="cell 3 is 'timeout'"):
+        Trace(str(path))

@@ -73,7 +73,8 @@ def align_by_names(data: RunData | None, algorithm: Algorithm) -> tuple[Algorith
         if inputs.named_nodes:  # without the clients, links with names cannot be checked
             algorithm = replace(algorithm, links=None)
         return algorithm, alignment
-    if not inputs.links_have_names and not inputs.graph_has_names:
+    has_client_ids = any(table.client_ids for table in inputs.tables)
+    if not (inputs.links_have_names or inputs.graph_has_names or has_client_ids):
         return algorithm, alignment
 
     clients = list_client_names(data.task, data.partition) or describe_data(data).get("node_names", [])
@@ -348,7 +349,7 @@ class _LinkAligner:
 
     def _align_table(self, parameter: str, table: Table) -> Table:
         self._warn_about_labels(parameter, table)
-        if sites := self._find_sites(parameter, table):
+        if sites := _match_all(self.clients, table.client_ids) or self._find_sites(parameter, table):
             return table.select(sites)
         if self.graph_order is None:
             return table

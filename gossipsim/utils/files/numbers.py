@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import zipfile
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +25,11 @@ TEXT_SUFFIXES = (".csv", ".txt", ".tsv", ".tab", ".dat")
 _NUMBERED_LABEL = re.compile(r"(\D*)(\d+)")
 
 
-def read_numbers(path: str) -> tuple[Numbers, list[str]]:
+def read_numbers(path: str, *, ignores_remarks: bool = False) -> tuple[Numbers, list[str]]:
     """The finite numbers in a ``.npy`` file or a text table, durations in seconds, and any names of columns.
+
+    Args:
+        ignores_remarks: Whether to leave out a last column that has a heading, but no numbers.
 
     Raises:
         FileError: if the file does not exist or has no such matrix.
@@ -33,9 +37,20 @@ def read_numbers(path: str) -> tuple[Numbers, list[str]]:
     if is_array_file(path):
         return read_array(path), []
     table = read_text_table(path, read_input_file(path), matrix=True)
+    if ignores_remarks and _ends_with_remarks(table):
+        table = replace(table, names=table.names[:-1], values=table.values[:-1], written=table.written[:-1])
     matrix = _table_to_matrix(table, square=False)
     check_label_order(table, *_list_labels(table, square=False))
     return matrix, table.names[-matrix.shape[1] :] if table.has_header else []
+
+
+def _ends_with_remarks(table: Columns) -> bool:
+    """Cells such as ``20 ms`` are values, and get an error of their own."""
+    *others, last = table.values
+    if not others or not table.has_header or not is_text(last):
+        return False
+    cells = list(filter(None, last.categories))
+    return not all(cell[0].isdigit() for cell in cells) and all(parse_number(cell) is None for cell in cells)
 
 
 def read_labeled_square(path: str) -> tuple[Numbers, list[str], list[str]]:
