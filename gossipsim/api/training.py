@@ -141,6 +141,7 @@ def train(
         metrics: Name -> function (output, target) -> number, or a torchmetrics metric. A task's own metrics are
             recorded, too.
         training_step: Function (model, batch) that returns the loss, or a dict with "loss" and additional metrics.
+            A further parameter `step` without a value gets the steps that the node has completed.
 
     Training:
         optimizer: Optimizer, its class, or a function that creates it from the parameters. If the argument of that

@@ -68,6 +68,7 @@ class Problem:
     loss_fn = _Member[Callable[..., Tensor] | None](None)
     own_loss = _Member[Callable[..., Tensor] | None](None)
     training_step = _Member[Callable[..., Any] | None](None)
+    takes_step = _Member[bool](False)
     regularizer = _Member[Callable[[nn.Module], Tensor] | None](None)
     gradient_noise = _Member[Callable[[torch.Generator, Tensor], Tensor] | None](None)
     constraint = _Member[object](None)
@@ -154,14 +155,14 @@ class Problem:
         """The training set."""
         return self.splits["train"]
 
-    def bind_task(self, model: nn.Module) -> Any:
+    def bind_task(self, model: nn.Module, count_steps: Callable[[], int] | None = None) -> Any:
         """The task for one copy of the model; see :meth:`~gossipsim.tasks.dataset.DatasetTask.bound_to`.
 
         Other tasks are the same for all models.
         """
         # The class is asked, since a task that forwards its attributes to another one must not be replaced by it.
         if hasattr(type(self.task), "bound_to"):
-            return self.task.bound_to(model)
+            return self.task.bound_to(model, count_steps)
         return self.task
 
     def make_train_split(self, train: Pair | None) -> Split:

@@ -5,6 +5,7 @@ The interface
     node               the model, the optimizer and the streams of a node
     layout             the place of parameters in a row
     outside_row        buffers and frozen parameters, which are in no row
+    model_state        state in plain attributes, which is stored with the buffers
     queries            losses and derivatives for strategies
     decay              the weight decay of SGD as a term of the gradient
     optimizer_state    optimizer state for checkpoints

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from gossipsim.data.columns import is_read_on_demand
 from gossipsim.data.problem import Problem
+from gossipsim.engines.model_state import copy_state
 from gossipsim.engines.outside_row import restore_buffers
 from gossipsim.engines.task_edits import find_edited_loss
 from gossipsim.utils.torch_private import pytree
@@ -71,7 +72,8 @@ def accumulate_micro_batches(
         micro_batches: The inputs.
         targets: The targets of the whole batch.
     """
-    start_state, buffers = stream.get_state(), {name: value.clone() for name, value in model.named_buffers()}
+    start_state = stream.get_state()
+    buffers = {name: value.clone() for name, value in model.named_buffers()} | copy_state(model)
     with torch.no_grad():
         output, float_outputs = join_outputs(
             [compute(model, inputs) for inputs in micro_batches], list(map(len, micro_batches))

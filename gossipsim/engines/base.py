@@ -17,7 +17,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import nn
 
 from gossipsim.data.augment import Augmentation
@@ -165,12 +167,16 @@ class Engine(ABC):
 
     @abstractmethod
     def buffers(self) -> list[dict[str, torch.Tensor]]:
-        """All buffers and frozen parameters of each hosted node, by name. Read-only."""
+        """All buffers, frozen parameters and carried attributes of each hosted node, by name. Read-only."""
 
     def select_buffers(self, rows: Sequence[int], names: Sequence[str]) -> list[list[torch.Tensor]]:
         """The named buffers of these nodes. Writing to them changes the nodes."""
         by_node = self.buffers()
         return [[by_node[k][name] for name in names] for k in rows]
+
+    def list_completed_steps(self) -> list[int]:
+        """The `step` that a `training_step` gets for each hosted node. Only the loop runs such a function."""
+        return []
 
     def get_users_model(self) -> nn.Module | None:
         """The model that a user's own loop trains; None in a run."""
@@ -261,6 +267,15 @@ class EngineContext:
     finiteness: Finiteness
     closure_calls: Counter[int] = field(default_factory=Counter)
     guard: BlowUpGuard = field(default_factory=BlowUpGuard)
+
+    @cached_property
+    def completed_steps(self) -> NDArray[np.int64] | None:
+        """The steps (n,) that each node has taken itself; None unless a `training_step` asks for them."""
+        return np.zeros(len(self.ids), dtype=np.int64) if Problem(self.task).takes_step else None
+
+    def count_steps(self, k: int) -> int:
+        """The `step` for a `training_step` of the k-th node."""
+        return 0 if self.completed_steps is None else int(self.completed_steps[k])
 
     @cached_property
     def non_torch_rngs(self) -> NonTorchRngs:

@@ -15,6 +15,8 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
+from gossipsim.engines.model_state import read_state
+
 ALIGNMENT = 64
 """Alignment in bytes, matching torch's allocator."""
 
@@ -57,7 +59,7 @@ class RowLayout:
         torch.cat([tensor.reshape(-1) for tensor in tensors], out=out)
 
     def buffers_of(self, model: nn.Module) -> dict[str, torch.Tensor]:
-        """All buffers and frozen parameters by name: the state that is not part of a row.
+        """All buffers, frozen parameters and carried attributes by name: the state that is not part of a row.
 
         Sparse buffers, such as an adjacency matrix, are constants of the model.
         """
@@ -67,7 +69,7 @@ class RowLayout:
         if not self._initial_buffers <= buffers.keys():  # after `self.a = self.b`, torch lists the tensor only once
             with_aliases = model.named_buffers(remove_duplicate=False)
             buffers = {name: b for name, b in with_aliases if name in buffers or name in self._initial_buffers}
-        state = buffers | frozen
+        state = buffers | frozen | read_state(model)
         return {name: value for name, value in state.items() if value.layout == torch.strided}
 
 

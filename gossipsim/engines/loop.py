@@ -94,8 +94,9 @@ class LoopEngine(Engine):
         # The user's loss may refer to the original model. For each node, it must refer to that node's copy.
         self._tasks: dict[int, Any] = {}  # by the id of the model
         if context.config.plain_loop is not None:
-            for node in self._nodes:
-                self._tasks[id(node.model)] = Problem(context.task).bind_task(node.model)
+            for k, node in enumerate(self._nodes):
+                count_steps = partial(context.count_steps, k)
+                self._tasks[id(node.model)] = Problem(context.task).bind_task(node.model, count_steps)
 
         # Noise is added to a gradient as a row, and a closure writes its gradients into one.
         self._needs_rows = context.noise is not None or any(node.needs_closure for node in self._nodes)
@@ -718,6 +719,9 @@ class LoopEngine(Engine):
         by_node = [[get(model) for get in getters] for model in map(self._get_model, rows)]
         unset = self._context.X.new_empty(0)  # training may set a buffer to None, which is one more size
         return [[unset if buffer is None else buffer for buffer in buffers] for buffers in by_node]
+
+    def list_completed_steps(self) -> list[int]:
+        return list(map(self._context.count_steps, range(len(self._nodes))))
 
     def get_users_model(self) -> nn.Module | None:
         is_users_loop = self._context.task is None  # only a user's own loop has no task

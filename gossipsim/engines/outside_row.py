@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import Tensor, nn
 
+from gossipsim.engines.model_state import PREFIX, write_state
 from gossipsim.utils.torch_private import get_storage_address
 
 _PLAIN_TENSOR_TYPES = (Tensor, nn.Parameter)
@@ -15,9 +16,13 @@ _PLAIN_TENSOR_TYPES = (Tensor, nn.Parameter)
 
 @torch.no_grad()
 def restore_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None]) -> None:
-    """Restores buffers and frozen parameters returned by :meth:`RowLayout.buffers_of`, in place if shapes match."""
+    """Restores the values returned by :meth:`RowLayout.buffers_of`, in place if shapes match."""
+    if state := {name: value for name, value in values.items() if name.startswith(PREFIX)}:
+        write_state(model, state)
     _untie_buffers(model, values)
     for name, value in values.items():
+        if name in state:
+            continue
         path, _, attribute = name.rpartition(".")
         module = model.get_submodule(path)
         current = getattr(module, attribute, None)

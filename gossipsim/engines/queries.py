@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from gossipsim.data.splits import Batch
+from gossipsim.engines.model_state import copy_state
 from gossipsim.utils.torch_private import get_buffer_slots
 
 Data = Literal["batch", "shard", "val"]
@@ -97,8 +98,8 @@ def use_evaluation_mode(model: nn.Module) -> Iterator[None]:
 
 
 def copy_buffers(model: nn.Module) -> dict[str, Any]:
-    """Copies of the dense buffers by name, and None for the empty ones."""
-    return {
+    """Copies of the dense buffers and the carried attributes by name, and None for the empty buffers."""
+    return copy_state(model) | {
         f"{path}.{name}".lstrip("."): None if value is None else value.detach().clone()
         for path, module in model.named_modules()
         for name, value in get_buffer_slots(module).items()

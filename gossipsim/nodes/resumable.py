@@ -52,6 +52,8 @@ class StateSaver:
         # Most runs need none of the following entries.
         if self._ledger.oracle_calls[k].any():
             tree["oracle_calls"] = self._ledger.oracle_calls[k].tolist()
+        if self._context.completed_steps is not None:
+            tree["completed_steps"] = int(self._context.completed_steps[k])
         if records := self._kept.records.read_node(k):
             tree["records"] = records
         if (sample := self._ledger.sample.read_node(k)) is not None:
@@ -99,6 +101,8 @@ class StateSaver:
             if purpose != SECRET:  # whoever has a checkpoint of version 0.8 or earlier knows that stream
                 self._context.streams.of(purpose, k).set_state(state)
         self._context.finiteness.since[k] = tree["not_finite_since"]
+        if self._context.completed_steps is not None:
+            self._context.completed_steps[k] = tree["completed_steps"]
         if "origin" in tree:
             self._context.finiteness.origins.load(k, tree["origin"])
         self._ledger.oracle_calls[k] = tree.get("oracle_calls", 0)

@@ -39,6 +39,7 @@ class _Copy(NamedTuple):
     X: Tensor
     buffers: list[dict[str, Tensor]]
     states: list[Tree]
+    steps: list[int]
 
 
 class StepCopies:
@@ -64,7 +65,8 @@ class StepCopies:
             {name: value.clone() for name, value in own.items() if name not in context.layout.frozen}
             for own in engine.buffers()
         ]
-        self._copies[step] = _Copy(context.X.clone(), buffers, engine.node_states())
+        steps = list(map(context.count_steps, range(len(buffers))))
+        self._copies[step] = _Copy(context.X.clone(), buffers, engine.node_states(), steps)
 
     @contextmanager
     def restore(self, k: int, step: int) -> Iterator[Scene | None]:
@@ -80,7 +82,8 @@ class StepCopies:
         X.copy_(copy.X)
         try:
             model = self._build_model(k, copy.buffers[k]).train()
-            yield self._make_scene(model, *self._find_batch(k, copy.states[k]))
+            inputs, targets = self._find_batch(k, copy.states[k])
+            yield self._make_scene(model, inputs, targets, steps=copy.steps[k])
         finally:
             X.copy_(spoiled)
 
@@ -90,7 +93,7 @@ class StepCopies:
         model = self._build_model(k, self._models.supervisor.engine.buffers()[k]).eval()
         shard = context.batches.shard(k)
         for samples in torch.split(shard, context.config.batch_size or len(shard)):
-            scene = self._make_scene(model, *context.load_batch(samples, k))
+            scene = self._make_scene(model, *context.load_batch(samples, k), steps=0)
             if not scene.loss().isfinite():
                 break
         return scene
@@ -110,8 +113,8 @@ class StepCopies:
             return batch
         return self._context.load_batch(state.get("samples", self._context.batches.shard(k)), k)
 
-    def _make_scene(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Scene:
-        task = Problem(self._context.task).bind_task(model)
+    def _make_scene(self, model: nn.Module, inputs: Tensor, targets: Tensor, *, steps: int) -> Scene:
+        task = Problem(self._context.task).bind_task(model, lambda: steps)
         batch = task.draw(inputs, int(targets[0])) if Problem(task).loads_batches else (inputs, targets)
         return Scene(model, batch, partial(self._compute_loss, task, model, inputs, targets))
 

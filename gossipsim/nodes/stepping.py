@@ -96,6 +96,8 @@ class StepLedger:
         acting = self.acting
         clock.end_update(len(acting) if acting is self._all_acting else int(np.count_nonzero(acting)))
         self._context.finiteness.step = clock.step + 1
+        if self._context.completed_steps is not None:
+            self._context.completed_steps[list(self.list_acting_rows())] += 1
         if self._work is None:
             return
         if (closures := self._work.price_closures()) is not None:

@@ -45,7 +45,7 @@ from gossipsim.tasks.outputs import IGNORE_INDEX, explain_target_shape, get_logi
 from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction
 from gossipsim.tasks.set_reading import hold_sets, index_sets, read_sets, read_texts
 from gossipsim.tasks.sets import Sets, warn_about_dropped_parts
-from gossipsim.tasks.signatures import list_forward_parameters, takes_any_keyword, takes_by_name
+from gossipsim.tasks.signatures import has_step_parameter, list_forward_parameters, takes_any_keyword, takes_by_name
 from gossipsim.tasks.text import compute_perplexity
 from gossipsim.tasks.text_batches import TextCollator, pad_samples
 from gossipsim.tasks.text_samples import TextReading
@@ -85,6 +85,7 @@ class DatasetTask:
         metrics: name -> (output, target) -> number, or a metric of torchmetrics. They are added to `accuracy`, and
             replace `rmse`.
         training_step: Function (model, batch) that returns the loss, or a dict with "loss" and further metrics.
+            A further parameter `step` without a value gets the steps that the node has completed.
         collate: Function that makes a batch of a list of samples. Default: that of the DataLoader, or stacking.
         nodes: Number of nodes, for data per node.
         tokenizer: Tokenizer of transformers, or the name or folder of its model. Samples then have a "text" and
@@ -108,6 +109,7 @@ class DatasetTask:
     _reading: TextReading | None = None
     _collate: Collate | None = None  # replaces that of the sources
     _has_booleans = False
+    _count_steps: Callable[[], int] | None = None  # only in a run
     input_shape: tuple[int, ...]
     classifies: bool
     _input_name: str | None
@@ -143,6 +145,7 @@ class DatasetTask:
         metrics = {name: _instantiate(metric) for name, metric in (metrics or {}).items()}
         self.own_loss = loss
         self.training_step = training_step
+        self.takes_step = training_step is not None and has_step_parameter(training_step)
         self.class_dim = class_dim
         self._groups = groups
         # Metrics with `update` accumulate over batches, as in torchmetrics. The others are functions of one batch.
@@ -276,7 +279,10 @@ class DatasetTask:
     def step(self, model: nn.Module, batch: Any) -> dict[str, Any]:
         """The "loss" of a batch, and the further results of the `training_step`."""
         if self.training_step is not None:
-            return parse_step_results(self.training_step(model, batch))
+            options = {}
+            if self.takes_step:
+                options["step"] = 0 if self._count_steps is None else self._count_steps()
+            return parse_step_results(self.training_step(model, batch, **options))
         output, target = self.predict(model, batch)
         try:
             loss = self.loss_fn(output, target)
@@ -376,13 +382,18 @@ class DatasetTask:
         """Whether a subclass has its own version of a method."""
         return getattr(type(self), method) is not getattr(DatasetTask, method)
 
-    def bound_to(self, model: nn.Module) -> DatasetTask:
-        """The task whose functions refer to a node's model where they refer to its original; itself if none does."""
+    def bound_to(self, model: nn.Module, count_steps: Callable[[], int] | None = None) -> DatasetTask:
+        """The task whose functions refer to a node's model where they refer to its original; itself if none does.
+
+        Args:
+            count_steps: Returns the steps that the node has completed.
+        """
+        task = self.with_changes(_count_steps=count_steps) if self.takes_step else self
         functions = self.training_step, self.conventions.loss, self.conventions.functions
         if (bound := rebind_to_model(functions, model)) is functions:
-            return self
+            return task
         training_step, loss, metrics = bound
-        return self.with_conventions(loss=loss, functions=metrics).with_changes(training_step=training_step)
+        return task.with_conventions(loss=loss, functions=metrics).with_changes(training_step=training_step)
 
     def accepted(self, model: nn.Module) -> tuple[str, ...]:
         """The :attr:`entries` that a model accepts: by name, or in `**kwargs` if they make a tensor."""

@@ -1,4 +1,4 @@
-"""What a model takes: the parameters of its `forward`, and for models of transformers their kind and vocabulary.
+"""What a model or a training step takes: its parameters, and for models of transformers their kind and vocabulary.
 
 Nothing here imports transformers: a model of it can exist only if something else has.
 """
@@ -6,6 +6,7 @@ Nothing here imports transformers: a model of it can exist only if something els
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable
 from typing import Any, Literal
 
 from torch import nn
@@ -59,6 +60,20 @@ def takes_by_name(model: nn.Module, name: str | None) -> bool:
     """Whether the input must be passed under its name, not as the first argument."""
     kinds = [parameter.kind for parameter in read_forward_signature(model)]
     return name in list_forward_parameters(model) or kinds == [inspect.Parameter.VAR_KEYWORD]
+
+
+def has_step_parameter(training_step: Callable[..., Any]) -> bool:
+    """Whether a function has a parameter `step` after the model and the batch, and no default or partial fills it."""
+    try:
+        parameters = get_signature(getattr(training_step, "forward", training_step)).parameters
+    except ValueError, TypeError:  # compiled code
+        return False
+    step = parameters.get("step")
+    if step is None or step.default is not step.empty:
+        return False
+    if step.kind is step.POSITIONAL_OR_KEYWORD:
+        return list(parameters).index("step") >= 2
+    return step.kind is step.KEYWORD_ONLY
 
 
 def find_transformer(model: nn.Module) -> Any:

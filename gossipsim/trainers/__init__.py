@@ -10,7 +10,8 @@ A run
     loop                the training loop
     divergence          whether and where it has diverged
     outside_state       changes of its first steps that it cannot follow
-    plain_tensors       refuses state in a plain tensor attribute
+    counters            refuses a counter that the nodes share
+    plain_state         finds the state in a model's plain attributes
     value_flow          follows the values of tensors through operators
 
 Callbacks

@@ -114,6 +114,7 @@ class ActiveRun:
         self.callbacks = RunCallbacks(trainer, components, self.evaluator, self.mix)
         self.state_watch = StateWatch(self.nodes, components.run, emit)
         self.evaluator.reported.model.observe_pass = self.state_watch.observe_evaluation
+        self.evaluator.reported.model.agree_on_state = self.state_watch.agree_on_state
         self.evaluator.watch_drift(self.mix, trainer.frequencies.get("drift"), int(self.nodes.step_clock.total))
         self.divergence = DivergenceCheck(self.nodes, emit, stops_run=trainer.on_divergence == "stop")
         if min(world.size, world.nodes) > 1:

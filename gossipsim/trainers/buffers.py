@@ -1,4 +1,4 @@
-"""Buffers and frozen parameters of the nodes' models: how they are averaged, and stored next to the rows."""
+"""Buffers, frozen parameters and carried attributes of the nodes' models: their mean, and their place in files."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from gossipsim.engines.model_state import get_carried
 from gossipsim.engines.node import read_attributes
 from gossipsim.engines.outside_row import find_tied_buffers, find_unequal
 from gossipsim.mixing.averaging import average_masked
@@ -42,7 +43,7 @@ def list_stored_buffers(nodes: Nodes) -> list[dict[str, torch.Tensor]]:
 
     Frozen parameters are included only if they differ from those that the model is created with.
     """
-    if not (nodes.layout.frozen or list_buffer_slots(nodes.template)):
+    if not (nodes.layout.frozen or list_buffer_slots(nodes.template) or get_carried(nodes.template)):
         return [{}] * len(nodes)
     by_node = [tree["buffers"] for tree in nodes.engine.node_states()]
     return [{f"{BUFFER_PREFIX}{name}": value for name, value in buffers.items()} for buffers in by_node]

@@ -76,7 +76,7 @@ class Evaluator:
         self._set_warnings = warn_about_small_sets(nodes, self.start_moved)
         self.reported = ReportedModel(nodes, plan)
 
-        self.task = Problem(nodes.task).bind_task(nodes.template)
+        self.task = self.reported.model.bind_task()
         objects = build_metrics(self.task, plan.metrics)
         self.modes = resolve_metric_modes(self.task, plan.metrics, objects)
         train = Split(*plan.train)

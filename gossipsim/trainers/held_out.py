@@ -132,6 +132,7 @@ class HeldOutSets:
         """
         if not self.evaluated_ids or not self.sets:
             return {}
+        self._model.catch_up()
         by_node = all_gather_json(self._world, self._measure_own_models(state))
         return {
             name: [_get_metric(node_metrics, name) for node_metrics in by_node]

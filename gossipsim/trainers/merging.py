@@ -73,7 +73,7 @@ def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.T
         model.module.train()
         for name in names.frozen:
             model.module.get_submodule(name).train(initial.get_submodule(name).training)
-        forward, batches = _prepare_passes(nodes, model.module, inputs, samples)
+        forward, batches = _prepare_passes(nodes, model, inputs, samples)
         model.attempt(partial(_recompute_statistics, list(norms.values()), forward, batches), None)
         model.module.eval()
 
@@ -89,17 +89,17 @@ def _draw_samples(pooled: torch.Tensor, seed: int) -> torch.Tensor:
 
 
 def _prepare_passes(
-    nodes: Nodes, model: nn.Module, inputs: Values, samples: torch.Tensor
+    nodes: Nodes, model: EvaluationModel, inputs: Values, samples: torch.Tensor
 ) -> tuple[Callable[[Any], object], Iterable[Any]]:
     """The function that runs the model on a batch, and the batches of these samples."""
     problem = Problem(nodes.task)
     if not problem.loads_batches:
         parts = samples.to(inputs.device).tensor_split(math.ceil(len(samples) / NORM_BATCH_SIZE))
-        return model, (inputs.index_select(0, part) for part in parts)
-    task = problem.bind_task(model)
+        return model.module, (inputs.index_select(0, part) for part in parts)
+    task = model.bind_task()
     batches = task.batches.split(samples, None, nodes.config.batch_size)
     with_variance = [batch for batch in batches if len(batch) > 1]  # BatchNorm refuses a single value
-    return partial(_run_batch, task, model), with_variance or batches
+    return partial(_run_batch, task, model.module), with_variance or batches
 
 
 class BatchNorms(NamedTuple):

@@ -25,6 +25,7 @@ from gossipsim.data.columns import is_read_on_demand
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
 from gossipsim.engines.layout import list_trainable_parameters
+from gossipsim.engines.model_state import PREFIX, get_carried
 from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.engines.outside_row import find_tied_buffers, find_unequal, restore_buffers
 from gossipsim.engines.task_edits import find_edited_loss, find_edited_metrics
@@ -417,13 +418,16 @@ class EvaluationModel:
 
     Attributes:
         module: The PyTorch module.
-        has_no_buffers: Whether it has neither buffers nor frozen parameters.
-        observe_pass: Creates a context for each pass through the model.
+        agree_on_state: Makes all models carry the attributes that are state by now. Collective.
+        observe_pass: Creates a context for each pass, given whether that runs the model.
+        completed_steps: The steps of the node that has taken the most, if the task needs them.
     """
 
     def __init__(self, nodes: Nodes) -> None:
         self.nodes = nodes
-        self.observe_pass: Callable[[], AbstractContextManager[object]] = nullcontext
+        self.observe_pass: Callable[[bool], AbstractContextManager[object]] = nullcontext
+        self.agree_on_state: Callable[[], None] = lambda: None
+        self.completed_steps = 0
         self.world = nodes.world
         self.module = nodes.template.eval()
         self.parameters = list_trainable_parameters(self.module)
@@ -441,7 +445,11 @@ class EvaluationModel:
             path: {name: None for name, value in vars(module).items() if value is None}
             for path, module in self.module.named_modules()
         }
-        self.has_no_buffers = not (self._initial_slots or nodes.layout.frozen)
+
+    @property
+    def has_no_buffers(self) -> bool:
+        """Whether it has no buffers, frozen parameters or carried attributes."""
+        return not (self._initial_slots or self.nodes.layout.frozen or get_carried(self.module))
 
     def __call__(self, inputs: torch.Tensor, batch: int) -> Any:
         """The output for the inputs, with the random stream of a batch."""
@@ -527,6 +535,16 @@ class EvaluationModel:
         for p, view in zip(self.parameters, self.nodes.layout.views(row), strict=True):
             p.data = view
 
+    def bind_task(self) -> Any:
+        """The task for this model."""
+        return Problem(self.nodes.task).bind_task(self.module, lambda: self.completed_steps)
+
+    def catch_up(self) -> None:
+        """Learns what the nodes have done since the last evaluation. Collective."""
+        self.agree_on_state()
+        if Problem(self.nodes.task).takes_step:  # all models get the same step, so that their losses are comparable
+            self.completed_steps = max(all_gather_json(self.world, self.nodes.engine.list_completed_steps()))
+
     def load_buffers(self, buffers: Mapping[str, torch.Tensor]) -> None:
         """Takes the buffers and frozen parameters of a node."""
         own = self.nodes.layout.buffers_of(self.module)
@@ -541,6 +559,7 @@ class EvaluationModel:
             mask: The nodes (N,) to average. None: all.
             source: The node that provides the numeric attributes, and the buffers of unequal shapes.
         """
+        self.catch_up()
         if not self.has_no_buffers:
             own = self.nodes.layout.buffers_of(self.module)
             by_node = self.nodes.engine.buffers()
@@ -560,7 +579,7 @@ class EvaluationModel:
 
         Otherwise the attributes stay: one may be the length of a cache that is not a buffer.
         """
-        if not self._initial_slots:
+        if not (self._initial_slots or get_carried(self.module)):
             yield
             return
         layout = self.nodes.layout
@@ -575,7 +594,11 @@ class EvaluationModel:
 
     def _clear_buffers(self, names: Iterable[str]) -> None:
         """Removes buffers that an evaluation or another node has created."""
+        names = list(names)
+        restore_buffers(self.module, {name: None for name in names if name.startswith(PREFIX)})
         for name in names:
+            if name.startswith(PREFIX):
+                continue
             path, _, attribute = name.rpartition(".")
             module = self.module.get_submodule(path)
             if name in self.initial_ties:  # the node does not list it, since it is tied as at the start
@@ -602,7 +625,8 @@ class EvaluationModel:
         with self.borrow_rngs():
             if self._seeds_other_rngs:
                 self._non_torch_rngs.seed(stream_key(config.seed, None, "evaluation")[0] + piece)
-            with config.drawing(stream.set_state(state)), self.observe_pass() if piece >= 0 else nullcontext():
+            observation = nullcontext() if piece == METRIC_OBJECT_STREAM else self.observe_pass(piece >= 0)
+            with config.drawing(stream.set_state(state)), observation:
                 yield
 
     def _find_changed_buffers(

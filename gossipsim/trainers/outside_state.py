@@ -1,9 +1,10 @@
-"""Observes the first steps of the user's code for changes that a run cannot follow.
+"""Observes the first steps of the user's code for changes outside of parameters and buffers.
 
     a replaced parameter               error: it is no longer a view into its node's row
-    a plain tensor of the model        error if it is state; see :mod:`~gossipsim.trainers.plain_tensors`
+    a plain attribute of the model     carried if it is state; see :mod:`~gossipsim.trainers.plain_state`
     a sparse tensor of the model       warning: evaluations and checkpoints omit it
-    a variable outside of the model    warning: all nodes of a process share it
+    a counter outside of the model     error if it runs too fast; see :mod:`~gossipsim.trainers.counters`
+    another variable outside of it     warning: all nodes of a process share it
 
 A variable counts only if it changes in a second step, since a flag that the first call sets does no harm. Nor does a
 variable that is only a log. What callbacks and evaluations do to a variable between the steps does not count.
@@ -14,7 +15,8 @@ Nothing here calls the user's code. Each process observes its own nodes.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import cached_property
 
 from torch import nn
 
@@ -23,9 +25,10 @@ from gossipsim.nodes import Nodes
 from gossipsim.spec.config import RunSpec
 from gossipsim.spec.config.origins import abbreviate_names
 from gossipsim.spec.given import find_object_paths
-from gossipsim.spec.introspection.log_variables import list_logs
+from gossipsim.spec.introspection.log_variables import VariableFlow
 from gossipsim.spec.introspection.outside_changes import ModelTensors, OutsideTensors, SharedNumbers
-from gossipsim.trainers.plain_tensors import PlainTensorWatch
+from gossipsim.trainers.counters import NumberWatch
+from gossipsim.trainers.plain_state import PlainStateWatch
 from gossipsim.utils.named_warnings import WarningText, read_summary_warnings, to_run_message, to_summary_fields
 from gossipsim.utils.trees import Tree
 from gossipsim.world.launcher import Emit
@@ -52,66 +55,98 @@ class StateWatch:
         self._warnings: list[str] = []
         self._remaining_steps = OBSERVED_STEPS if nodes.config.user_code and len(nodes) else 0
         self._changed_once: set[str] = set()
-        self._plain_tensors: PlainTensorWatch | None = None
-        self._evaluated_step = 0
+        self._observed_passes: set[tuple[int, bool]] = set()  # by step, and whether the pass is one of the model
+        self._has_suspects = False
+        self._agreed_at: tuple[int, int] | None = None
+        self._source: VariableFlow | None = None
+        self._plain_state = None
+        if nodes.config.user_code:
+            is_private = nodes.config.privacy is not None
+            self._plain_state = PlainStateWatch(
+                self._list_models, nodes.template, self._read_source, is_private=is_private
+            )
 
         # The state before the current step
         self._gradients = 0
         self._models: list[ModelTensors] = []
-        self._variables: tuple[SharedNumbers, OutsideTensors] | None = None
+        self._variables: OutsideTensors | None = None
+
+    @cached_property
+    def _numbers(self) -> NumberWatch:
+        return NumberWatch(SharedNumbers(self._list_losses(), self._list_code()), self._read_source, len(self._nodes))
+
+    def _read_source(self) -> VariableFlow:
+        self._source = self._source or VariableFlow(self._list_code())
+        return self._source
 
     def begin_step(self) -> None:
         """Notes the state after the callbacks and the records of the previous step."""
-        if not self._remaining_steps:
+        if self._plain_state is None:
             return
         self._gradients = self._nodes.gradient_evals
-        self._models = self._models or list(map(ModelTensors, self._list_models()))
-        if self._remaining_steps == OBSERVED_STEPS or self._changed_once:
-            problem = Problem(self._nodes.task)
-            loss = problem.training_step or problem.own_loss
-            numbers = SharedNumbers(self._list_losses(), self._list_code())
-            self._variables = numbers, OutsideTensors(loss, self._list_models() or [self._nodes.template])
-        self._plain_tensors = self._plain_tensors or PlainTensorWatch(self._list_models())
-        self._plain_tensors.begin_step()
+        if self._remaining_steps:
+            self._models = self._models or list(map(ModelTensors, self._list_models()))
+            if self._remaining_steps == OBSERVED_STEPS or self._changed_once:
+                problem = Problem(self._nodes.task)
+                loss = problem.training_step or problem.own_loss
+                self._variables = OutsideTensors(loss, self._list_models() or [self._nodes.template])
+            self._numbers.begin_step()
+        self._plain_state.begin_step()
 
     def end_step(self) -> None:
         """Compares the state with that of :meth:`begin_step`. Rank 0 reports its findings at once.
 
         Raises:
-            ValueError: The step has replaced a parameter, or has used state in a plain tensor.
+            ValueError: The step has replaced a parameter or advanced a shared counter, or a private model has state.
         """
+        if self._plain_state is None:
+            return
+        gradients = self._nodes.gradient_evals - self._gradients
+        self._plain_state.end_step(has_trained=gradients > 0 or self._nodes.step >= LAST_STEP)
         if not self._remaining_steps:
             return
-        assert self._plain_tensors is not None
-        self._plain_tensors.end_step()
-        if self._nodes.gradient_evals > self._gradients:
+        if gradients:
             self._remaining_steps -= 1
             self._check_parameters()
+            self._numbers.end_step(gradients)
             self._add_warnings([*self._warn_about_models(), *self._warn_about_variables()])
         if self._nodes.step >= LAST_STEP:
             self._remaining_steps = 0
         self._variables = None
         if not self._remaining_steps:
             self._models = []
-            self._plain_tensors.keep_first_model()
+            self._has_suspects = self._numbers.has_suspects
 
     def close(self) -> None:
         """Ends the observation of a step that has not been finished."""
-        if self._plain_tensors is not None:
-            self._plain_tensors.close()
+        if self._plain_state is not None:
+            self._plain_state.close()
+
+    def agree_on_state(self, *, for_files: bool = False) -> None:
+        """Makes the models of all processes carry the same state, before they are evaluated or stored. Collective."""
+        moment = self._nodes.step, self._nodes.round
+        if self._plain_state is None or (moment == self._agreed_at and not for_files):
+            return
+        self._agreed_at = moment
+        self._plain_state.agree(self._nodes.world, self._nodes.step, for_files=for_files)
+        for name in sorted(self._plain_state.list_lost()):
+            text = f"training creates the object that holds {name}, which checkpoints and the returned model omit"
+            self._add_warnings([WarningText("outside-state", f"{text}; create it in __init__")])
 
     @contextmanager
-    def observe_evaluation(self) -> Iterator[None]:
-        """A context for each pass of an evaluation. Raises ValueError if the pass needs state in a plain tensor."""
-        if self._plain_tensors is None:
+    def observe_evaluation(self, runs_model: bool) -> Iterator[None]:
+        """A context for each pass of an evaluation through the model, or through the loss and the metrics."""
+        if self._plain_state is None:
             yield
             return
-        if self._evaluated_step != self._nodes.step:
-            self._evaluated_step = self._nodes.step
-            self._plain_tensors.look_again()
-        with self._plain_tensors.observe_evaluation(self._nodes.template):
+        with ExitStack() as watches:
+            kind = self._nodes.step, runs_model
+            if (self._remaining_steps or self._has_suspects) and kind not in self._observed_passes:
+                self._observed_passes.add(kind)
+                watches.enter_context(self._numbers.observe_evaluation())
+            if runs_model:
+                watches.enter_context(self._plain_state.observe_evaluation())
             yield
-        self._add_warnings(_warn_about_tensors(self._plain_tensors.doubtful))
 
     def gather_warnings(self) -> list[str]:
         """The warnings of all processes. Collective."""
@@ -123,18 +158,24 @@ class StateWatch:
 
     def state_dict(self) -> Tree:
         """The entry of a checkpoint. Collective."""
-        return to_summary_fields(self.gather_warnings())
+        self.agree_on_state(for_files=True)
+        state = to_summary_fields(self.gather_warnings())
+        if self._plain_state is not None and (facts := self._plain_state.state_dict()):
+            state["plain_state"] = facts
+        return state
 
     def load_state_dict(self, state: Tree) -> None:
         """Restores :meth:`state_dict`, after the nodes. If it is empty, the next steps are observed."""
         self._warnings = read_summary_warnings(state)
+        if self._plain_state is not None:
+            self._plain_state.load_state_dict(state.get("plain_state", []))
         if state and self._nodes.step >= OBSERVED_STEPS:
             self._remaining_steps = 0
 
     def _list_models(self) -> list[nn.Module]:
         """The nodes' own models. Nodes share a model only if its code changes nothing."""
         engine = self._nodes.engine
-        return [] if engine.shares_models else [node.model for node in engine]
+        return [] if engine.shares_models else list({id(node.model): node.model for node in engine}.values())
 
     def _list_losses(self) -> list[object]:
         """The loss and the training step, also as the user has passed them: a class, or the original on the CPU."""
@@ -146,7 +187,7 @@ class StateWatch:
     def _list_code(self) -> list[object]:
         """The Python objects in the loss, the step, the model and the optimizer."""
         passed = find_object_paths([self._run.model, self._run.optimizer])
-        return [*self._list_losses(), *(path.value for path in passed)]
+        return [*self._list_losses(), *(path.value for path in passed), self._nodes.template]
 
     def _check_parameters(self) -> None:
         replaced = sorted({name for model in self._models for name in model.list_replaced()})
@@ -158,28 +199,26 @@ class StateWatch:
             )
 
     def _warn_about_models(self) -> Iterable[str]:
-        assert self._plain_tensors is not None
-        sparse = {name for model in self._models for name in model.list_changed()}
-        return _warn_about_tensors(sparse | self._plain_tensors.doubtful)
+        for name in sorted({name for model in self._models for name in model.list_changed()}):
+            text = f"training changes {name}, which evaluations and checkpoints omit; make it a dense buffer"
+            yield WarningText("outside-state", text)
 
     def _warn_about_variables(self) -> Iterable[str]:
-        if self._variables is None:
-            return
-        numbers, tensors = self._variables
-        changed_numbers = numbers.find_changed()
-        changed_tensors = tensors.find_changed()
-        if self._remaining_steps:
-            self._changed_once = {*changed_numbers, *changed_tensors, *numbers.list_new(), *tensors.list_new()}
-            return
-        lasting = {}
-        for name in self._changed_once & {*changed_numbers, *changed_tensors}:
-            lasting[name] = changed_numbers.get(name, set()) | changed_tensors.get(name, set())
-        if not lasting:
-            return
-        logs = list_logs([*self._list_code(), self._nodes.template], lasting)
-        for name in sorted(lasting.keys() - set(logs)):
-            remedy = f"{_REMEDY}, or a frozen submodule" if name in changed_tensors else _REMEDY
+        tensors = self._list_changed_tensors()
+        for name in sorted({*tensors, *self._numbers.list_state()}):
+            remedy = f"{_REMEDY}, or a frozen submodule" if name in tensors else _REMEDY
             yield WarningText("outside-state", f"training changes {name}, {_SHARED}; {remedy}")
+
+    def _list_changed_tensors(self) -> set[str]:
+        """The variables whose tensors both steps have changed, except logs."""
+        if self._variables is None:
+            return set()
+        changed = self._variables.find_changed()
+        if self._remaining_steps:
+            self._changed_once = {*changed, *self._variables.list_new()}
+            return set()
+        lasting = {name: changed[name] for name in self._changed_once & changed.keys()}
+        return {name for name, variables in lasting.items() if not all(map(self._read_source().is_log, variables))}
 
     def _add_warnings(self, warnings: Iterable[str]) -> None:
         for warning in warnings:
@@ -188,9 +227,3 @@ class StateWatch:
             self._warnings.append(warning)
             if self._nodes.world.rank == 0:
                 self._emit(to_run_message(warning))
-
-
-def _warn_about_tensors(names: Iterable[str]) -> Iterator[str]:
-    for name in sorted(names):
-        text = f"training changes {name}, which evaluations and checkpoints omit; {_REMEDY}"
-        yield WarningText("outside-state", text)

@@ -65,6 +65,7 @@ class ResultWriter:
         run.mix.catch_up()
         world.finish_background()  # a run can end in the middle of a round
         with run.nodes.at_averages():
+            run.state_watch.agree_on_state(for_files=True)
             gathered_warnings = run.loop.runner.gather_warnings() + run.callbacks.gather_warnings()
             gathered_warnings += run.state_watch.gather_warnings() + self._warn_tied_buffers()
             if self._ends_outside():

@@ -106,23 +106,6 @@ def test_trained_model_is_refused_after_a_change(reason):
         run.model()
 
 
-@pytest.mark.slow
-def test_state_outside_of_buffers_is_reported(capsys):
-    calls = 0
-
-    def step(model, batch):
-        nonlocal calls
-        calls += 1
-        model.center += 1
-        return cross_entropy(model, batch) / calls / model.center.item()
-
-    (model := net()).center = torch.zeros(1)
-    train(model, training_step=step)
-    printed = "".join(capsys.readouterr())
-    assert "training changes calls, which all nodes of a process share" in printed
-    assert "training changes center, which evaluations and checkpoints omit" in printed
-
-
 def test_identity_covers_order_hooks_settings_and_shadowed_builtins(monkeypatch):
     layers = [("a", nn.ReLU()), ("b", nn.Tanh())]
     assert identify_object(nn.Sequential(OrderedDict(layers))) != identify_object(

@@ -94,12 +94,13 @@ def test_resume_does_not_start_a_callback_again_without_need():
 
 def test_resumed_run_keeps_the_warning_about_outside_state():
     def make_parts():
-        calls = 0
+        scale = 1.0
 
         def step(model, batch):
-            nonlocal calls
-            calls += 1
-            return model(batch[0]).square().mean() / calls
+            nonlocal scale
+            loss = model(batch[0]).square().mean()
+            scale = 0.9 * scale + 0.1 * loss.item()
+            return loss / scale
 
         return {"training_step": step}
 

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from gossipsim.spec.introspection.log_variables import list_logs
+from gossipsim.spec.introspection.log_variables import VariableFlow
 from gossipsim.spec.introspection.outside_changes import OutsideTensors
 
 X, Y = torch.randn(2, 8, 3, generator=torch.Generator().manual_seed(0))
@@ -44,6 +44,7 @@ LOGS = [
     "kept = 0.9 * kept + 0.1 * x",
     "kept = blend(kept, x)",
     "kept += x",
+    "kept += x; print(kept)",
     "kept[0] += 1",
     "kept.data.lerp_(x, 0.1)",
     "kept.mul_(0.9).add_(x)",
@@ -63,7 +64,7 @@ USES = {
     "kept = x = kept + x": ["kept"],
     "kept = (old := kept) + x; x = old": ["kept"],
     "x, kept = kept, x": ["kept"],
-    "kept += x; print(kept)": ["kept"],
+    "kept += x; setattr(state, 'scale', kept.sum().item())": ["kept"],
     "kept += x; other += kept; x = x - other": ["kept", "other"],
     "kept += x; other += x; x = x - other": ["other"],
     "kept += x; curve.append(kept.sum().item()); x = x - curve[0]": ["kept"],
@@ -86,7 +87,8 @@ def list_used(step):
     step(torch.full((3,), 3.0))
     changed = outside.find_changed()
     assert changed
-    return sorted(changed.keys() - set(list_logs([step], changed)))
+    flow = VariableFlow([step])
+    return sorted(name for name, variables in changed.items() if not all(map(flow.is_log, variables)))
 
 
 @pytest.mark.parametrize("body", [*LOGS, *USES])
@@ -179,23 +181,23 @@ def train(tmp_path, monkeypatch, capsys):
     return train_with
 
 
-def test_a_late_bank_and_its_counter_get_a_warning_and_logs_get_none(train):
+def test_a_late_bank_and_a_used_average_get_a_warning_and_logs_get_none(train):
     bank = torch.ones(3)
     hits = torch.tensor(0)
     average = 0.0
-    calls = 0
+    scale = 0.0
 
     def step(model, batch):
-        nonlocal average, calls
+        nonlocal average, scale
         output = model(batch[0])
-        loss = (output - (bank if calls > 1000 else batch[1])).square().mean()
+        loss = (output - (bank if scale > 1000 else batch[1])).square().mean()
         bank.lerp_(output.detach()[0], 0.1)
         hits.add_((output > 0).sum())
         average = 0.9 * average + 0.1 * loss.item()
-        calls += 1
+        scale = 0.9 * scale + loss.item()
         return loss
 
-    assert train(step) == {"bank", "calls"}
+    assert train(step) == {"bank", "scale"}
 
 
 class TakeTurns(gs.strategies.Strategy):
@@ -230,20 +232,10 @@ def test_only_what_changes_after_the_first_call_is_reported(layout, train):
             is_ready, center, weight = True, torch.zeros(3), 1.0
             scale.fill_(2)
         center = center.lerp(output.detach()[0], 0.1)
-        weight *= 0.9
+        weight = 1 / (weight + center.abs().sum().item())
         return weight * scale * (output - center).square().mean()
 
     assert train(step, **LAYOUTS[layout]) == {"center", "weight"}
-
-
-def test_a_plain_tensor_that_is_read_as_a_number_gets_a_warning(train):
-    def step(model, batch):
-        model.center += 1
-        return (model(batch[0]) - model.center.item()).square().mean()
-
-    model = build_model()
-    model.center = torch.zeros(1)
-    assert train(step, model) == {"center"}
 
 
 class Codebook(nn.Linear):

@@ -1,8 +1,12 @@
-"""Whether training reads a variable that it changes, or only keeps it for a log.
+"""Whether training computes with a variable that it changes, or only keeps it for a log.
 
-The user's source decides. A variable is a log if the source writes to it, and reads it only to update it or another
-log, as in `average = 0.9 * average + 0.1 * loss`. Any other read is a use, even in a `print`. So is any mention in a
-lambda, or in a function without source.
+The user's source decides where the value of a variable goes, through other variables and the user's functions:
+
+    a result       into what the loss, the step or the model returns
+    somewhere      into other code, a lambda, or a function without source
+    nowhere        only into logs and printed text, as in `average = 0.9 * average + 0.1 * loss`
+
+A condition counts as a part of all that depends on it. The order of statements does not count.
 """
 
 from __future__ import annotations
@@ -10,11 +14,13 @@ from __future__ import annotations
 import ast
 import inspect
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from tokenize import TokenError
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeGuard
+
+from torch import Tensor
 
 from gossipsim.spec.introspection.bytecode import walk_code
 from gossipsim.spec.introspection.references import find_reachable, read_closure, read_globals
@@ -23,6 +29,13 @@ from gossipsim.utils.user_code import is_user_file, is_user_object
 
 ENTRY_METHODS = ("__call__", "__getitem__", "forward", "backward", "step")
 """The methods that training calls although the user's source does not name them."""
+
+_OUTPUT_NAMES = frozenset(
+    {"print", "pprint", "write", "writelines", "writerow", "writerows", "flush", "dump", "save", "savefig"}
+    | {"debug", "info", "warn", "warning", "error", "log", "log_metric", "log_metrics"}
+    | {"add_scalar", "add_scalars", "add_histogram", "add_image", "add_text", "set_postfix", "set_description"}
+)
+"""The functions of files, loggers, trackers and progress bars. Their arguments do not come back to training."""
 
 _LAYOUT_ATTRIBUTES = ("device", "dtype", "shape")  # they do not depend on the values of a tensor
 
@@ -33,123 +46,259 @@ class Variable(NamedTuple):
     name: str
     key: str | None = None
 
+    @property
+    def is_local(self) -> bool:
+        """Whether it lasts for one call; see :class:`_Definition`."""
+        return ":" in self.name
+
     def overlaps(self, other: Variable) -> bool:
         """Whether both are the same, or one is an entry of the other."""
         return self.name == other.name and (self.key == other.key or None in (self.key, other.key))
 
 
 UNTRACKED = Variable("")
-"""A place whose reads are not followed, such as a local variable or a buffer of a library. It is never a log."""
+"""A place whose reads are not followed, such as a buffer of a library. It is never a log."""
 
-
-def list_logs(code: Sequence[object], changed: Mapping[str, Collection[Variable]]) -> list[str]:
-    """The changed names that training only keeps for a log.
-
-    Args:
-        code: The functions and objects that training calls.
-        changed: For each name, the variables that hold its changed values.
-    """
-    accesses = _Accesses(code)
-    logs = {variable for variables in changed.values() for variable in variables} | accesses.appended
-    logs = {variable for variable in logs - {UNTRACKED} if any(map(variable.overlaps, accesses.written))}
-    while used := {variable for variable in logs if accesses.is_used(variable, logs)}:
-        logs -= used  # whatever flows into them is used, too
-    return sorted(name for name, variables in changed.items() if logs.issuperset(variables))
+_RESULT = Variable("return")
 
 
 def list_used_state(code: Sequence[object]) -> list[str]:
     """The variables that the source of some code changes, and reads for more than a log."""
-    changed = {variable.name: [variable] for variable in _Accesses(code).written - {UNTRACKED}}
-    return sorted(name.lstrip(".") for name in changed.keys() - list_logs(code, changed))
+    flow = VariableFlow(code)
+    return sorted({variable.name.lstrip(".") for variable in flow.written if not flow.is_log(variable)})
 
 
-class _Accesses:
-    """The reads and writes in the user's functions that some code can reach.
+class VariableFlow:
+    """Where values go in the user's functions that some code can reach.
 
     Attributes:
-        written: The variables that are assigned or changed in place.
-        appended: The lists and dicts that are added to.
+        written: The variables that outlive a call, and are assigned or changed in place.
     """
 
     def __init__(self, code: Sequence[object]) -> None:
         self.written: set[Variable] = set()
-        self.appended: set[Variable] = set()
         self._destinations: dict[Variable, set[Variable]] = defaultdict(set)  # where the reads of a variable go
-        functions, keywords = find_user_functions(code)
-        for function in functions:
-            definition = _parse_definition(function.__code__)
-            if definition is None:
-                for name in _list_names(function.__code__):
-                    self._destinations[Variable(name)].add(UNTRACKED)
-                continue
-            self._locals = _list_locals(function) - keywords
-            self._visit(definition, {UNTRACKED})
+        self._advanced: set[Variable] = set()  # those that are computed from their last value
+        self._operands: dict[Variable, set[Variable]] = {}  # from which a local variable was last computed
+        self._foreign: set[str] = set()  # attributes that a library may read, such as `dropout.p`
+        self._called: set[str] = set()
+        self._entered: set[str] = set()
+        self._definitions: dict[str, list[_Definition]] = defaultdict(list)
 
-    def is_used(self, variable: Variable, logs: Collection[Variable]) -> bool:
-        """Whether a value of the variable goes anywhere but into these logs."""
+        functions, keywords = find_user_functions(code)
+        for index, function in enumerate(functions):
+            if (tree := _parse_definition(function.__code__)) is not None:
+                self._definitions[tree.name].append(_Definition(tree, f"{index}:", _list_locals(function) - keywords))
+                continue
+            for name in _list_names(function.__code__):
+                self._destinations[Variable(name)].add(UNTRACKED)
+        definitions = [definition for same_name in self._definitions.values() for definition in same_name]
+        for definition in definitions:
+            self._current = definition
+            self._visit_definition()
+        roots = {getattr(root, "__name__", None) for root in code}
+        for definition in definitions:
+            name = definition.tree.name
+            if name not in self._called or name in roots or name in ENTRY_METHODS:
+                self._destinations[definition.returned].add(_RESULT)
+
+    def is_log(self, variable: Variable) -> bool:
+        """Whether the source writes to a variable, and its value goes nowhere."""
+        if variable == UNTRACKED or not self.is_written(variable):
+            return False
+        return self._follow(variable).isdisjoint({UNTRACKED, _RESULT})
+
+    def is_written(self, variable: Variable) -> bool:
+        """Whether the source changes a variable under this name, or an entry with its key through an argument."""
+        return any(_may_be_same(variable, other) for other in self.written | self._advanced)
+
+    def is_counter(self, variable: Variable) -> bool:
+        """Whether each call computes a variable from its last value, and a result from the variable."""
+        return any(_may_be_same(variable, other) for other in self._advanced) and self.reaches_result(variable)
+
+    def reaches_result(self, variable: Variable) -> bool:
+        """Whether the value of a variable certainly goes into a result."""
+        return _RESULT in self._follow(variable)
+
+    def _follow(self, start: Variable) -> set[Variable]:
+        """All places that the value of a variable goes to."""
+        reached: set[Variable] = set()
+        waiting = [start]
+        while waiting:
+            new = self._list_destinations(waiting.pop()) - reached
+            reached |= new
+            waiting += new - {UNTRACKED}
+        if any(variable.name in self._foreign and variable.name != start.name for variable in reached):
+            reached.add(UNTRACKED)
+        return reached
+
+    def _list_destinations(self, variable: Variable) -> set[Variable]:
+        destinations = set()
         for source in filter(variable.overlaps, self._destinations):
             for destination in self._destinations[source]:
-                if not any(map(destination.overlaps, logs)):
-                    return True
-                is_whole = destination.key is None and destination not in logs
-                if is_whole and destination.name != variable.name:  # `stats[key] = x` may write to any entry
-                    return True
-        return False
+                # A dict that is passed on, or is indexed by a variable, still has the value in the same entry.
+                is_whole = source.key is None and destination.key is None
+                if is_whole and (destination.name == variable.name or destination.is_local):
+                    destinations.add(Variable(destination.name, variable.key))
+                else:
+                    destinations.add(destination)
+        return destinations
+
+    def _visit_definition(self) -> None:
+        begun_anew: set[Variable] = set()  # such as a sum over the layers
+        earlier = set(self._advanced)
+        for statement in self._current.tree.body:
+            self._visit(statement, set())
+            if isinstance(statement, ast.Assign):
+                begun_anew |= self._spell_targets(statement.targets) - self._advanced
+        self._advanced -= begun_anew - earlier
 
     def _visit(self, node: ast.AST, destinations: set[Variable]) -> None:
         if isinstance(node, ast.stmt):
             destinations = self._note_writes(node)
         children = list(ast.iter_child_nodes(node))
-        if isinstance(node, ast.Attribute) and node.attr in _LAYOUT_ATTRIBUTES and isinstance(node.value, ast.Name):
-            return
-        if isinstance(node, ast.Name | ast.Attribute | ast.Subscript):
-            variable = self._spell(node)
-            if isinstance(node.ctx, ast.Load):
-                self._destinations[variable] |= destinations
-            if isinstance(node, ast.Subscript) and variable.key is not None:  # the other entries are not read
-                children = list(ast.iter_child_nodes(node.value))
-        elif isinstance(node, ast.NamedExpr):
-            destinations = {UNTRACKED}
+        match node:
+            case ast.Attribute(attr=name, value=ast.Name()) if name in _LAYOUT_ATTRIBUTES:
+                return
+            case ast.Return(value=ast.Dict(keys=keys, values=values)) if "loss" in map(_read_key, keys):
+                for key, value in zip(keys, values, strict=True):  # the other results of a step are metrics
+                    is_metric = _read_key(key) not in ("loss", None)
+                    self._visit(value, set() if is_metric else destinations)
+                return
+            case ast.Call(func=ast.Attribute(attr="get", value=holder), args=[key, *rest]) if _read_key(key):
+                children = [ast.Subscript(holder, key, ast.Load()), *rest]
+            case ast.Call():
+                children = self._visit_call(node, destinations)
+            case ast.Name() | ast.Attribute() | ast.Subscript():
+                variable = self._spell(node)
+                if isinstance(node.ctx, ast.Load):
+                    self._destinations[variable] |= destinations
+                if isinstance(node, ast.Attribute):
+                    self._note_property(node.attr, destinations)
+                # The other entries are not read.
+                if isinstance(node, ast.Subscript) and _read_key(node.slice) and not _is_computed(node.value):
+                    children = list(ast.iter_child_nodes(node.value))
+            case ast.NamedExpr(target=target):
+                destinations = destinations | {self._spell(target)}
         for child in children:
             self._visit(child, destinations)
 
+    def _visit_call(self, call: ast.Call, destinations: set[Variable]) -> list[ast.AST]:
+        """Follows the arguments into the user's functions. Returns the parts that go to `destinations` directly."""
+        # A method is no variable, though it may have the name of one, as `sum` does.
+        direct: list[ast.AST] = [call.func.value if isinstance(call.func, ast.Attribute) else call.func]
+        definitions = self._find_callees(call)
+        for definition in definitions:
+            self._called.add(definition.tree.name)
+            self._destinations[definition.returned] |= destinations
+            for argument, parameter in definition.bind(call):
+                self._visit(argument, {parameter})
+        # A library may have a method with the same name.
+        if not definitions or (isinstance(call.func, ast.Attribute) and hasattr(Tensor, call.func.attr)):
+            direct += [*call.args, *call.keywords]
+        return direct
+
+    def _note_property(self, name: str, destinations: set[Variable]) -> None:
+        for definition in self._definitions.get(name, []):
+            if definition.tree.decorator_list:
+                self._called.add(name)
+                self._destinations[definition.returned] |= destinations
+
+    def _find_callees(self, call: ast.Call) -> list[_Definition]:
+        return self._definitions.get(_read_called_name(call), [])
+
     def _note_writes(self, statement: ast.stmt) -> set[Variable]:
-        """The variables that a statement writes to; UNTRACKED if it does anything else."""
+        """The variables that a statement writes to; UNTRACKED if it may do anything else."""
         match statement:
-            case ast.If(body=body, orelse=orelse):  # as in `if loss < best: best = loss`
-                return {variable for inner in (*body, *orelse) for variable in self._note_writes(inner)}
-            case ast.Assign(targets=targets):
+            case ast.If() | ast.While() | ast.For() | ast.With():  # as in `if loss < best: best = loss`
+                inner = [node for node in ast.iter_child_nodes(statement) if isinstance(node, ast.stmt)]
+                return {variable for node in inner for variable in self._note_writes(node)}
+            case ast.Return():
+                return {self._current.returned}
+            case ast.Pass() | ast.Global() | ast.Nonlocal() | ast.Import() | ast.ImportFrom():
+                return set()
+            case ast.Assign(targets=targets, value=value):
                 variables = self._spell_targets(targets)
-            case ast.AugAssign(target=target) | ast.AnnAssign(target=target):
+                self._note_operands(variables, value)
+            case ast.AugAssign(target=target):
                 variables = self._spell_targets([target])
-            case ast.Expr(value=ast.Call(func=ast.Attribute(attr="append" | "extend" | "update", value=target))):
+                self._advanced |= variables
+            case ast.AnnAssign(target=target):
                 variables = self._spell_targets([target])
-                self.appended |= variables
-            case ast.Expr(value=ast.Call(func=ast.Attribute(attr=method, value=target))) if method.endswith("_"):
-                variables = self._spell_targets([target])
-            case ast.Expr(value=ast.Call(keywords=[*_, ast.keyword(arg="out", value=target)])):
-                variables = self._spell_targets([target])
+            case ast.Expr(value=ast.Call() as call):
+                variables = self._list_written(call)
             case _:
                 return {UNTRACKED}
-        self.written |= variables
+        self.written |= {variable for variable in variables - {UNTRACKED} if not variable.is_local}
         return variables
+
+    def _note_operands(self, variables: set[Variable], value: ast.expr) -> None:
+        """Finds `n = n + 1`, also if `n` has passed through local variables."""
+        operands = {self._spell(node) for node in ast.walk(value) if isinstance(node, ast.expr)}
+        operands = operands.union(*(self._operands.get(operand, ()) for operand in operands))
+        for variable in variables - {UNTRACKED}:
+            if variable.is_local:
+                self._operands[variable] = operands
+            if variable in operands and any(isinstance(node, ast.BinOp) for node in ast.walk(value)):
+                self._advanced.add(variable)
+
+    def _list_written(self, call: ast.Call) -> set[Variable]:
+        """The variables that a call writes to, if its result is dropped."""
+        match call:
+            case ast.Call(func=ast.Attribute(attr="append" | "extend" | "update", value=target)):
+                return self._spell_changed(target) | self._list_effects(self._find_callees(call))
+            case ast.Call(func=ast.Attribute(attr=method, value=target)) if method.endswith("_"):
+                if method in ("add_", "sub_", "mul_", "div_", "lerp_"):
+                    self._advanced.add(self._spell(target))
+                return self._spell_changed(target)
+            case ast.Call(keywords=[*_, ast.keyword(arg="out", value=target)]):
+                return self._spell_changed(target)
+        if callees := self._find_callees(call):
+            return self._list_effects(callees)
+        return set() if _read_called_name(call) in _OUTPUT_NAMES else {UNTRACKED}
+
+    def _list_effects(self, callees: Sequence[_Definition]) -> set[Variable]:
+        """The lasting variables that some functions write to."""
+        caller = self._current
+        effects = set()
+        for callee in callees:
+            if callee.prefix in self._entered:  # a recursion
+                continue
+            self._current = callee
+            self._entered.add(callee.prefix)
+            for statement in callee.tree.body:
+                effects |= self._note_writes(statement)
+            self._entered.remove(callee.prefix)
+        self._current = caller
+        return {variable for variable in effects if not variable.is_local}
 
     def _spell_targets(self, targets: Iterable[ast.expr]) -> set[Variable]:
         variables = set()
         for target in targets:
             if isinstance(target, ast.Tuple | ast.List):
                 variables |= self._spell_targets(target.elts)
-            else:
+            elif isinstance(target, ast.Name):
                 variables.add(self._spell(target))
+            else:
+                variables |= self._spell_changed(target)
         return variables
+
+    def _spell_changed(self, node: ast.expr) -> set[Variable]:
+        """The variables for an object that is changed in place. A local variable may be another name of anything."""
+        variable = self._spell(node)
+        while isinstance(node, ast.Subscript):
+            node = node.value
+        if isinstance(node, ast.Attribute) and getattr(node.value, "id", None) != "self":
+            self._foreign.add(variable.name)
+        return {variable, UNTRACKED} if variable.is_local else {variable}
 
     def _spell(self, node: ast.expr) -> Variable:
         """The variable that an expression refers to, or of which it is a view."""
         match node:
-            case ast.Name(id=name) if name not in self._locals:
-                return Variable(name)
-            case ast.Subscript(value=ast.Name() | ast.Attribute() as holder, slice=ast.Constant(value=str(key))):
-                return Variable(self._spell(holder).name, key)
+            case ast.Name(id=name):
+                return self._current.spell(name)
+            case ast.Subscript(value=holder, slice=key) if _read_key(key) and not _is_computed(holder):
+                return Variable(self._spell(holder).name, _read_key(key))
             case ast.Subscript(value=holder) | ast.Attribute(value=holder, attr="data"):
                 return self._spell(holder)
             case ast.Call(func=ast.Attribute(value=holder, attr=method)) if method.endswith("_") or method == "detach":
@@ -159,13 +308,75 @@ class _Accesses:
         return UNTRACKED
 
 
+class _Definition(NamedTuple):
+    """A function of the user. The names of its local variables get its `prefix`, which ends with a colon."""
+
+    tree: ast.FunctionDef
+    prefix: str
+    locals: set[str]
+
+    @property
+    def returned(self) -> Variable:
+        return Variable(f"{self.prefix}return")
+
+    def spell(self, name: str) -> Variable:
+        return Variable(f"{self.prefix}{name}" if name in self.locals else name)
+
+    def bind(self, call: ast.Call) -> Iterator[tuple[ast.expr, Variable]]:
+        """The arguments of a call, each with the parameter that gets it."""
+        positional = [parameter.arg for parameter in (*self.tree.args.posonlyargs, *self.tree.args.args)]
+        if isinstance(call.func, ast.Attribute) and positional[:1] in (["self"], ["cls"]):
+            del positional[0]
+        names = {*positional, *(parameter.arg for parameter in self.tree.args.kwonlyargs)}
+        rest, further = self.tree.args.vararg, self.tree.args.kwarg
+        is_unpacked = False
+        for index, argument in enumerate(call.args):
+            is_unpacked |= isinstance(argument, ast.Starred)
+            if is_unpacked:  # its position is unknown
+                yield from ((argument, self.spell(name)) for name in positional[index:])
+                yield argument, UNTRACKED
+            elif index < len(positional):
+                yield argument, self.spell(positional[index])
+            else:
+                yield argument, UNTRACKED if rest is None else self.spell(rest.arg)
+        for keyword in call.keywords:
+            if keyword.arg in names:
+                yield keyword.value, self.spell(str(keyword.arg))
+            else:
+                yield keyword.value, UNTRACKED if further is None else self.spell(further.arg)
+
+
+def _may_be_same(variable: Variable, other: Variable) -> bool:
+    """Whether two variables overlap, or the second is the same entry of a dict in a local variable."""
+    return variable.overlaps(other) or (other.is_local and other.key is not None and other.key == variable.key)
+
+
+def _read_key(node: ast.expr | None) -> str | None:
+    """The constant in `stats["loss"]` or `counts[0]`."""
+    return str(node.value) if isinstance(node, ast.Constant) and type(node.value) in (str, int) else None
+
+
+def _is_computed(node: ast.expr) -> bool:
+    return not isinstance(node, ast.Name | ast.Attribute)
+
+
+def _read_called_name(call: ast.Call) -> str:
+    return call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
+
+
 def find_user_functions(code: Sequence[object]) -> tuple[list[FunctionType], set[str]]:
-    """The user's functions that some code may call, and the names of the arguments that partials bind.
+    """The user's functions that some code may call, and the names of the arguments that partials bind."""
+    objects = find_used_objects(code)
+    partials = [value for value in objects if isinstance(value, partial)]
+    return list(filter(is_user_function, objects)), {name for value in partials for name in value.keywords}
+
+
+def find_used_objects(code: Sequence[object]) -> list[Any]:
+    """The objects that some code may use.
 
     A member of a class or a module counts once a function names it. So a method that only reports a log does not.
     """
     objects: dict[int, Any] = {}
-    functions: list[FunctionType] = []
     namespaces: set[type | ModuleType] = set()
     names = {f".{name}" for name in ENTRY_METHODS}
     waiting = list(code)
@@ -176,13 +387,11 @@ def find_user_functions(code: Sequence[object]) -> tuple[list[FunctionType], set
             objects[id(value)] = value
             namespaces |= _find_namespaces([value, type(value)])
             if is_user_function(value):
-                functions.append(value)
                 names |= _list_names(value.__code__)
                 namespaces |= _find_namespaces([*read_closure(value).values(), *read_globals(value).values()])
         members = [value for space in namespaces for name, value in vars(space).items() if f".{name}" in names]
         waiting = [value for value in members if id(value) not in objects]
-    partials = [value for value in objects.values() if isinstance(value, partial)]
-    return functions, {name for value in partials for name in value.keywords}
+    return list(objects.values())
 
 
 def _find_namespaces(values: Sequence[object]) -> set[type | ModuleType]:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import inspect
+import itertools
+import math
 import random
+from argparse import Namespace
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from functools import partial
-from types import SimpleNamespace
+from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,14 +18,13 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.spec.introspection.identity import identify_object
-from gossipsim.spec.introspection.log_variables import UNTRACKED, Variable, is_user_function
+from gossipsim.spec.introspection.log_variables import UNTRACKED, Variable, find_user_functions
 from gossipsim.spec.introspection.references import (
     ATOMIC_TYPES,
     MAX_ENTRIES,
     find_reachable,
     list_referents,
     read_closure,
-    read_globals,
     read_user_globals,
 )
 from gossipsim.utils.attributes import get_attributes
@@ -30,6 +32,14 @@ from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.tensor_changes import is_sparse, read_state, read_values
 from gossipsim.utils.torch_private import get_forward_hooks, list_non_persistent_buffers
 from gossipsim.utils.user_code import is_user_file, is_user_object
+
+MAX_NUMBERS = 64
+"""A longer list or dict is data or a log, and is not searched for counters."""
+
+MAX_DEPTH = 2
+"""The search for counters goes as deep as `state.counts["step"]`."""
+
+_OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 
 _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 
@@ -196,42 +206,74 @@ def _list_hook_outputs(objects: Sequence[object]) -> Iterator[object]:
                 yield from (part for part in (hook, *list_referents(hook)) if not isinstance(part, nn.Module))
 
 
+class Number(NamedTuple):
+    """A number outside of the model.
+
+    Attributes:
+        name: For messages, such as `stats["loss"]`.
+        is_member: Whether it lies within an object that a variable refers to.
+    """
+
+    name: str
+    variable: Variable
+    is_member: bool
+
+
 class SharedNumbers:
-    """Notes the numbers in the attributes of some losses, and in the variables of the user's functions in some code.
+    """Reads the numbers in the attributes of some losses, and in the variables of the user's functions in some code.
 
     All nodes of a process share these numbers and random generators, because they lie outside of the model.
     """
 
     def __init__(self, losses: Sequence[object], code: Sequence[object]) -> None:
         self._losses = losses
-        self._code = code
-        self._before = self._read_numbers()
+        self._functions = find_user_functions(code)[0]
 
-    def find_changed(self) -> dict[str, set[Variable]]:
-        """The names whose numbers have changed since, each with the variables that hold these numbers."""
-        changed: dict[str, set[Variable]] = {}
-        for variable, text in self._read_numbers().items():
-            if self._before.get(variable, text) != text:
-                changed.setdefault(variable.name.removeprefix("."), set()).add(variable)
-        return changed
-
-    def list_new(self) -> list[str]:
-        """The names that have gained a number since, as when they start with None."""
-        return sorted(variable.name.removeprefix(".") for variable in self._read_numbers().keys() - self._before.keys())
-
-    def _read_numbers(self) -> dict[Variable, str]:
-        """As a text, NaN equals itself. The state of a generator counts as a number."""
-        variables = {}
+    def read(self) -> dict[Number, float | str]:
+        """The present values. The state of a generator is a digest, and NaN is a text, so that it equals itself."""
+        waiting: deque[tuple[Number, Any, int]] = deque()
         for loss in self._losses:
             for name, value in get_attributes(loss).items():
-                variables[Variable(f".{name}")] = value
-        for function in filter(is_user_function, find_reachable(self._code).values()):
-            for name, value in (read_closure(function) | read_globals(function)).items():
-                variables[Variable(name)] = value
-        texts = {}
-        for variable, value in variables.items():
-            if isinstance(value, int | float):
-                texts[variable] = repr(value)
-            elif isinstance(value, _GENERATORS):
-                texts[variable] = identify_object(value).digest
-        return texts
+                if not isinstance(loss, nn.Module) or name not in _OF_EVERY_MODULE:
+                    waiting.append((Number(name, Variable(f".{name}"), False), value, 0))
+        for function in self._functions:
+            for name, value in _list_variables(function):
+                waiting.append((Number(name, Variable(name), False), value, 0))
+
+        numbers = {}
+        while waiting:
+            number, value, depth = waiting.popleft()
+            if (reading := _read_number(value)) is not None:
+                numbers[number] = reading
+            elif depth < MAX_DEPTH:
+                waiting.extend((*entry, depth + 1) for entry in _list_entries(number, value))
+        return numbers
+
+
+def _read_number(value: Any) -> float | str | None:
+    if isinstance(value, _GENERATORS):
+        return identify_object(value).digest
+    if isinstance(value, itertools.count):
+        return str(value)
+    is_scalar = (type(value) is Tensor and value.is_cpu and not is_sparse(value)) or type(value) is np.ndarray
+    if isinstance(value, np.number) or (is_scalar and math.prod(value.shape) == 1):
+        value = value.item()
+    if not isinstance(value, int | float):
+        return None
+    return "nan" if value != value else value  # noqa: PLR0124  a large integer cannot be passed to `isnan`
+
+
+def _list_entries(holder: Number, value: Any) -> Iterator[tuple[Number, object]]:
+    """What a small container, or an object, class or module of the user holds."""
+    if isinstance(value, dict | list) and len(value) <= MAX_NUMBERS:
+        # Other keys are often the nodes' models, each with a count of its own.
+        entries = enumerate(value) if isinstance(value, list) else [(k, v) for k, v in value.items() if type(k) is str]
+        for key, entry in entries:
+            variable = Variable(holder.variable.name, holder.variable.key or str(key))
+            yield Number(f"{holder.name}[{key!r}]", variable, True), entry
+    is_namespace = isinstance(value, SimpleNamespace | Namespace)
+    is_own = is_user_object(value if isinstance(value, type | ModuleType | FunctionType) else type(value))
+    if (is_namespace or is_own) and not isinstance(value, nn.Module):
+        for name, member in get_attributes(value).items():
+            if not name.startswith("__"):
+                yield Number(f"{holder.name}.{name}", Variable(f".{name}"), True), member
