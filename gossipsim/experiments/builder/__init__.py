@@ -17,6 +17,7 @@ Trials of single settings
     optimizer_trials  what the user's optimizer does
     inspection        the modes and the loss of the user's model
     user_parts        the effects of the user's code
+    user_files        the files that it writes to
     buffer_checks     `average_buffers`
     target_precision  targets for the suboptimality that rounding would decide
     comparisons       defaults that would differ between the cells of a comparison

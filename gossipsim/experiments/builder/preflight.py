@@ -52,6 +52,7 @@ from gossipsim.experiments.builder.summary import describe_data
 from gossipsim.experiments.builder.target_precision import check_target_precision
 from gossipsim.experiments.builder.task_loading import TaskLoader
 from gossipsim.experiments.builder.tasks import get_hosting, get_loader_order, load_task, task_key
+from gossipsim.experiments.builder.user_files import find_single_writer
 from gossipsim.experiments.builder.view_checks import (
     check_rank_by,
     declare_target,
@@ -295,6 +296,7 @@ class _RunChecker:
             objects, facts, chosen = probe_with_defaults(run)
         if self.fork_problem is None:
             self.fork_problem = cached("fork problem", select_specs(run, "model"), lambda: try_reading_in_fork(objects))
+        self.fork_problem = self.fork_problem or find_single_writer(run)
         warnings = _check_run(self._plan, objects, facts)
         taken = list(list_taken_defaults(objects, facts))
         self._choices = chosen + taken

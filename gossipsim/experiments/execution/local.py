@@ -9,12 +9,13 @@ from collections import Counter, deque
 from collections.abc import Iterable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from gossipsim.experiments.builder.cache import list_cached
 from gossipsim.experiments.builder.inspection import find_callback_handle
 from gossipsim.experiments.builder.tasks import load_task, task_key
+from gossipsim.experiments.builder.user_files import find_user_files, flush_files, keep_lines
 from gossipsim.experiments.execution.executor import (
     FindMore,
     Observer,
@@ -330,14 +331,16 @@ class _RankPool:
         compile_kernels(entry.run.trainer.get("params", {}).get("dtype"))
         gpu_load = Counter(gpu for group in self.active for gpu in group.gpus)
         gpus = sorted(list_gpus(device), key=lambda gpu: gpu_load[gpu])[:size]
-        ranks = Ranks(size, self._execute_on_rank, device=device, gpus=gpus)
+        files = find_user_files([known.run for known in self._entries])
+        flush_files(files or ())
+        ranks = Ranks(size, partial(self._execute_on_rank, files), device=device, gpus=gpus)
         return _RankGroup(ranks, device, gpus, list_cached("task"), len(self._entries), entry)
 
-    def _execute_on_rank(self, transport: Transport, emit: Emit, index: int) -> None:
+    def _execute_on_rank(self, files: list[Any] | None, transport: Transport, emit: Emit, index: int) -> None:
         """Executed by each rank: the run at `index` of the entries."""
         entry = self._entries[index]
         try:
-            with send_warnings(emit):
+            with send_warnings(emit), nullcontext() if files is None else keep_lines(files):
                 status = simulate_run(entry.run, entry.directory, transport, emit)
         except Exception as error:
             if self._raises:
