@@ -20,7 +20,6 @@ import numpy as np
 from gossipsim.network.clock import EdgeModel, Ids, Mask, NodeModel, Seconds
 from gossipsim.spec.ranges import NonNegative, Positive, Probability
 from gossipsim.spec.signature import checked, keeps_arguments
-from gossipsim.utils.files.cells import split_numbers
 from gossipsim.utils.spelling import spell_value
 from gossipsim.utils.streams import draws
 
@@ -146,6 +145,8 @@ class PerNode(Table):
     """
 
     def __init__(self, values: Sequence[float] | Mapping[str, float] | Mapping[int, float]) -> None:
+        from gossipsim.utils.files.cells import split_numbers
+
         labels = list(values.keys()) if hasattr(values, "keys") else []
         names = list(map(str, labels))
         are_texts = all(isinstance(label, str) for label in labels)

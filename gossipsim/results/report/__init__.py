@@ -10,6 +10,7 @@ The headline
     effects            the effect of each setting
     tuning             the protocol of the tuning
     strategies         the strategies of named methods, for that protocol
+    image_splits       the sets of the image tasks, for that protocol
 
 Tables
     metrics            which metrics are shown
