@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import NamedTuple, Protocol, cast
+from typing import ClassVar, NamedTuple, Protocol, cast
 
 import torch
 import torch.distributed as dist
@@ -143,10 +143,14 @@ class FixedTeam(AsynchronousTeam):
 
     Attributes:
         store: The part of the job's store that belongs to this team.
+        has_latest_closed: Whether the latest team of this process has ended together with all its ranks.
     """
+
+    has_latest_closed: ClassVar[bool] = False
 
     def __init__(self, group: Group | None, device: torch.device, default_timeout: float = DEFAULT_TIMEOUT) -> None:
         timeout = choose_timeout(group, default_timeout)
+        FixedTeam.has_latest_closed = False
         if group is None and not dist.is_initialized():
             rank, size = locate_rank(None)
             create_torch_group(open_job_store(rank, size).meet(), rank, size, select_gpu(str(device)), as_default=True)
@@ -209,6 +213,7 @@ class FixedTeam(AsynchronousTeam):
         self.control.close()
         if self._own_nccl is not None and dist.is_initialized():
             dist.destroy_process_group(self._own_nccl)
+        FixedTeam.has_latest_closed = True
 
     def leave(self) -> None:
         self._transport.leave()
@@ -224,8 +229,9 @@ class FixedTeam(AsynchronousTeam):
 
 
 def _destroy_default_group() -> None:
-    # Python sets `last_value` for an exception that ends it. NCCL would keep this rank until the others time out.
-    if dist.is_initialized() and not hasattr(sys, "last_value"):
+    # If a rank ends alone, as by `sys.exit` after a NaN, NCCL would keep it here until the others time out.
+    # Python sets `last_value` for any other exception that ends it.
+    if dist.is_initialized() and FixedTeam.has_latest_closed and not hasattr(sys, "last_value"):
         dist.destroy_process_group()
 
 

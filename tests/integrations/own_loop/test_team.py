@@ -1,4 +1,4 @@
-"""The progress that a rank of a user's loop publishes."""
+"""The progress that a rank of a user's loop publishes, and the end of its process group."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ import json
 import threading
 from types import SimpleNamespace
 
+import pytest
+
 from gossipsim.integrations.own_loop.team import FixedTeam, Progress, locate_rank
+from tests.integrations.jobs import run_job
 
 
 def test_background_exchange_does_not_overwrite_newer_progress():
@@ -38,3 +41,23 @@ def test_world_size_of_a_batch_script_makes_no_ranks(monkeypatch):
     assert locate_rank(None) == (0, 1)
     monkeypatch.setenv("RANK", "1")
     assert locate_rank(None) == (1, 2)
+
+
+ENDING_SCRIPT = """
+import torch, torch.distributed as dist, gossipsim as gs
+from gossipsim.integrations.own_loop.team import _destroy_default_group as at_exit
+
+model = torch.nn.Linear(2, 1)
+with gs.Decentralized(model, torch.optim.SGD(model.parameters(), lr=0.1)):
+    at_exit()
+    assert dist.is_initialized()
+at_exit()
+assert not dist.is_initialized()
+"""
+
+
+@pytest.mark.slow
+def test_only_ranks_that_have_closed_together_destroy_their_group(tmp_path):
+    """With NCCL, the destruction waits for the other ranks."""
+    (tmp_path / "script.py").write_text(ENDING_SCRIPT)
+    run_job(tmp_path, 2, "script.py")
