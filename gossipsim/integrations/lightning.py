@@ -150,6 +150,9 @@ class GossipStrategy(_Gossip, DDPStrategy):
 
     def setup_optimizers(self, trainer: Trainer) -> None:
         super().setup_optimizers(trainer)
+        if self._node.is_training:  # a hook has called it
+            self._node.follow_optimizers(self.optimizers)
+            return
         plugin = self.precision_plugin
         scaler = getattr(plugin, "scaler", None)
         self._node.start(self.lightning_module, self.optimizers, ranks=self.world_size, scaler=scaler, owns_loop=True)
@@ -171,7 +174,7 @@ class GossipStrategy(_Gossip, DDPStrategy):
         self._stops.begin_training()
 
     def on_train_batch_start(self, *_: object) -> None:
-        self._node.begin_step()
+        self._node.begin_step(self.optimizers)
 
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], *args: Any, **options: Any) -> Any:
         """Unscales the gradients for hooks and clipping. Lightning leaves that to a step that handles overflows."""

@@ -12,15 +12,19 @@ from typing import Any
 import fsspec
 import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gossipsim.integrations.averages import FoundAverages, name_by_class
 from gossipsim.integrations.own_loop import Decentralized
+from gossipsim.integrations.own_loop.agreement import list_trainable_names
 from gossipsim.integrations.own_loop.model_hooks import list_held_models, warn_own_weights
+from gossipsim.integrations.own_loop.optimizers import join_optimizers, list_members, unwrap_optimizer
+from gossipsim.integrations.own_loop.saved_state import unpack_state
 from gossipsim.spec.caller import warn_caller
 from gossipsim.spec.config import ConfigError
 from gossipsim.spec.given import is_instance
+from gossipsim.spec.objects.optimizers import list_parameters
 from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import get_spelling, use_spelling
@@ -70,6 +74,10 @@ class FrameworkNode:
         self._scaler: Any = None
         self._averages: FoundAverages | None = None
         self._own_ranks: Any = None  # the process group within this node
+        self._ddp_parameters: set[int] | None = None  # the ids of those whose gradients DDP averages within the node
+        self._owns_loop = False
+        self._optimizers: list[Optimizer] = []  # as the framework has passed them at the start
+        self._trained: set[int] = set()  # the ids of the parameters that the optimizers may train without a restart
 
     @property
     def is_training(self) -> bool:
@@ -93,6 +101,7 @@ class FrameworkNode:
             return model
         if list_held_models(model):
             raise ConfigError(["model: DDP within a node needs one forward method that calls all trained models"])
+        self._ddp_parameters = set(map(id, trainable))
         return nn.parallel.DistributedDataParallel(model, process_group=self._own_ranks, **ddp_options)
 
     def start(
@@ -117,6 +126,9 @@ class FrameworkNode:
         if problems := list(_find_framework_problems(gossip, node_size, ranks, owns_loop=owns_loop)):
             self.abort()
             raise ConfigError(problems)
+        self._owns_loop = owns_loop
+        self._optimizers = list(optimizers)
+        self._note_training(gossip)
         self._averages = FoundAverages(model)
         gossip.track(self._averages)
         norms = [module for module in model.modules() if isinstance(module, nn.SyncBatchNorm)]
@@ -148,14 +160,53 @@ class FrameworkNode:
             text = f"{problem}; save outside of mean_model(), or pass the average to gossip.track()"
             warn_caller([WarningText("single-node-weights", text)])
 
-    def begin_step(self) -> None:
+    def begin_step(self, optimizers: Sequence[Optimizer]) -> None:
         """Runs the strategy up to the next gradient. Frameworks often compute it without calling `model(...)`."""
         if self.gossip is not None and self.is_training:
+            self.follow_optimizers(optimizers)
             self.gossip.wants_gradient()
+
+    def follow_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
+        """Starts the strategy again from the mean, if the optimizers are new or train further parameters. Collective.
+
+        Within a step or an evaluation, that is left to :meth:`begin_step`.
+        """
+        gossip = self.gossip
+        assert gossip is not None
+        members = list(map(unwrap_optimizer, optimizers))
+        optimized = [p for member in members for p in list_parameters(member)]
+        has_same_members = members == list_members(gossip._setup.optimizer)
+        if has_same_members and all(id(p) in self._trained for p in optimized if p.requires_grad):
+            return
+        if gossip._driver.holds_mean or gossip._driver.is_running:
+            gossip._member.save_other_optimizer(join_optimizers(members))
+            return
+        # Parameters stay in the row while they are frozen, so a script that alternates between two parts restarts once.
+        kept = [p for p in optimized if id(p) in self._trained]
+        trainable = [*kept, *(p for p in gossip._model.parameters() if p.requires_grad)]
+        self._restart(gossip, optimizers, trainable, mean=not gossip._setup.algorithm.is_isolated)
+
+    def _restart(
+        self, gossip: Decentralized, optimizers: Sequence[Optimizer], trainable: Sequence[Tensor], *, mean: bool
+    ) -> None:
+        if self._ddp_parameters is not None and not self._ddp_parameters.issuperset(map(id, trainable)):
+            problem = "DDP within a node averages only the gradients of parameters that were trainable at the start"
+            raise ConfigError([f"model: {problem}; unfreeze them between two trainings, or leave out group"])
+        gossip._restart(optimizers, trainable, mean=mean)
+        self._note_training(gossip)
+
+    def _note_training(self, gossip: Decentralized) -> None:
+        gossip._driver.refuses_unfreezing = not self._owns_loop
+        in_row = set(map(id, gossip._setup.parameters.trainable))
+        in_model = set(map(id, gossip._model.parameters()))
+        optimized = set(map(id, list_parameters(gossip._setup.optimizer)))
+        self._trained = optimized - (in_model - in_row)
 
     @contextmanager
     def mean_model(self, call: str) -> Iterator[None]:
         """A context with the averaged model, which is collective during training. At other times it does nothing.
+
+        The user's hooks run within it, so changes of the model stay.
 
         Args:
             call: The framework's method that needs it, for errors.
@@ -163,7 +214,7 @@ class FrameworkNode:
         with ExitStack() as contexts:
             if self.gossip is not None and self.is_training:
                 with use_spelling(replace(get_spelling(), calls={"mean_model": call})):
-                    contexts.enter_context(self.gossip.mean_model())
+                    contexts.enter_context(self.gossip._hold_mean(keeps_changes=True))
             yield
 
     def check_saved(self, values: Iterable[object]) -> None:
@@ -196,9 +247,19 @@ class FrameworkNode:
     def load_state_dict(self, state: State) -> None:
         """Restores this rank's state, after the framework has loaded the mean and rank 0's optimizer. Collective."""
         assert self.gossip is not None
+        if self._owns_loop:
+            self._match_saved_row(self.gossip, state["gossip"])
         self.gossip.load_state_dict(state["gossip"])
         if self._scaler and state["scaler"]:
             self._scaler.load_state_dict(state["scaler"])
+
+    def _match_saved_row(self, gossip: Decentralized, state: State) -> None:
+        """Exchanges the parameters that the saved run did. Its hooks may have unfrozen some. Collective."""
+        entries = unpack_state(state, gossip._placement.job_rank, is_sharded=False)
+        names = list_trainable_names(entries["settings"])
+        parameters = dict(gossip._model.named_parameters())
+        if names != list_trainable_names(gossip._settings) and parameters.keys() >= set(names):
+            self._restart(gossip, self._optimizers, [parameters[name] for name in names], mean=False)
 
     def resume(self) -> None:
         """Restores `resumed_state` once, if there is one. Collective."""

@@ -174,7 +174,7 @@ class _Events(TrainerCallback):
         self._node.track_attributes(self._trainer.callback_handler.callbacks)
 
     def on_step_begin(self, *_: object, **__: object) -> None:
-        self._node.begin_step()
+        self._node.begin_step([self._trainer.optimizer])
 
     def on_step_end(self, _: object, state: Any, control: Any, **__: object) -> None:
         if self._vote is not None:

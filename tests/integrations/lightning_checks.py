@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import signal
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -251,6 +252,124 @@ def average_in_a_list_of_tensors_is_saved_as_its_mean_and_resumes() -> None:
     assert torch.equal(fit_with_average("saved/epoch=0.ckpt"), whole)
 
 
+def errors_of_pytorch_may_be_caught_in_the_step_the_optimizer_and_the_strategy() -> None:
+    def fail(*_: object) -> None:
+        with pytest.raises(torch.linalg.LinAlgError):
+            torch.linalg.cholesky(torch.zeros(2, 2))
+
+    class Catching(Module):
+        def training_step(self, batch: Tensor) -> Tensor:
+            fail()
+            return self.net(batch)
+
+        def configure_optimizers(self) -> Any:
+            optimizer = super().configure_optimizers()
+            optimizer.register_step_post_hook(fail)
+            return optimizer
+
+    class CatchingStrategy(gs.strategies.LocalThenGossip):
+        def round(self, nodes: Any, mix: Any) -> None:
+            super().round(nodes, mix)
+            fail()
+
+    net = fit(GOSSIP | {"strategy": CatchingStrategy()}, Catching(), max_epochs=1).model.net
+    assert_same_weights(net, replay(net)[-1])
+
+
+class Pruning(Module):
+    """Halves the first layer, prunes a row of it, and resets a buffer. It notes the weights before the next step."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.made: dict[str, Any] = {}
+        self.continued: dict[str, Any] = {}
+
+    def list_values(self) -> dict[str, Any]:
+        """Tensors would be taken for a moving average."""
+        return {name: values.tolist() for name, values in self.net.state_dict().items()}
+
+    def on_validation_epoch_end(self) -> None:
+        self.net.layers[0].weight.data.mul_(0.5)[0] = 0
+        self.net.layers[2].running_var.fill_(2)
+        self.made = self.made or self.list_values()
+
+    def training_step(self, batch: Tensor) -> Tensor:
+        if self.made and not self.continued:
+            self.continued = self.list_values()
+        return self.net(batch)
+
+
+def changes_in_validation_hooks_stay_and_resume() -> None:
+    def fit_pruning(settings: Settings, resume: str | None = None) -> Pruning:
+        options = {"save_top_k": -1, "enable_version_counter": False, "save_on_train_epoch_end": settings is DILOCO}
+        saver = ModelCheckpoint("saved", "{epoch}", **options)
+        return fit(settings, Pruning(), resume, num_sanity_val_steps=0, callbacks=[saver]).model
+
+    for settings in (GOSSIP, DILOCO, {"strategy": gs.strategies.FedAvg(4)}):
+        module = fit_pruning(settings)
+        for name in ("layers.0.weight", "layers.2.running_var", "layers.3.weight"):
+            mean = torch.stack(reference.gather(torch.tensor(module.continued[name]))).mean(0)
+            torch.testing.assert_close(mean, torch.tensor(module.made[name]))
+        assert not any(module.continued["layers.0.weight"][0])
+        assert not module.net.layers[0].weight[0].any()
+        assert_same_weights(fit_pruning(settings, "saved/epoch=0.ckpt"), module, exact=True)
+
+
+def weights_that_validation_moves_back_change_nothing() -> None:
+    class Moving(Module):
+        def on_validation_start(self) -> None:
+            self.net.layers[0].weight.data.mul_(3)
+
+        def on_validation_epoch_end(self) -> None:
+            self.net.layers[0].weight.data.div_(3)
+
+    assert_same_weights(fit(DILOCO, Moving()).model, fit(DILOCO).model)
+
+
+class Unfreezing(Module):
+    """Trains its first layer from the second epoch on. It notes its weights before and after that change."""
+
+    def __init__(self, *, replaces_optimizer: bool = False) -> None:
+        super().__init__()
+        self.replaces_optimizer = replaces_optimizer
+        self.net.layers[0].requires_grad_(False)
+        self.rows: list[list[float]] = []
+
+    def on_train_epoch_start(self) -> None:
+        if self.current_epoch >= 1:
+            self.net.layers[0].requires_grad_(True)
+        if self.current_epoch == 1:
+            self.rows = [flatten(self).tolist()]
+            if self.replaces_optimizer:
+                self.trainer.strategy.setup_optimizers(self.trainer)
+
+    def training_step(self, batch: Tensor) -> Tensor:
+        if len(self.rows) == 1:
+            self.rows.append(flatten(self).tolist())
+        return self.net(batch)
+
+
+def unfreezing_and_new_optimizers_continue_from_the_mean_and_resume() -> None:
+    for replaces in (False, True):
+        trainer = fit(DILOCO, Unfreezing(replaces_optimizer=replaces), max_epochs=3)
+        module = trainer.model
+        before, after = torch.tensor(module.rows)
+        reference.assert_is_mean([after], before)
+        assert trainer.strategy.gossip.step == 12
+        assert not torch.equal(module.net.layers[0].weight, Net().layers[0].weight)
+        reference.assert_same_on_all_ranks(module)
+        resumed = fit(DILOCO, Unfreezing(replaces_optimizer=replaces), "saved/epoch=1.ckpt", max_epochs=3).model
+        assert_same_weights(resumed, module, exact=True)
+
+
+def one_process_follows_hooks_like_plain_lightning() -> None:
+    for make in (Pruning, Unfreezing, partial(Unfreezing, replaces_optimizer=True)):
+        plain = Trainer(accelerator="cpu", max_epochs=2, accumulate_grad_batches=2, barebones=True)
+        plain.fit(expected := make(), DataLoader(SAMPLES, batch_size=4), DataLoader(range(3)))
+        trained = fit(GOSSIP, make(), use_distributed_sampler=False, num_sanity_val_steps=0).model
+        assert_same_weights(trained, expected, exact=True)
+
+
 def settings_and_the_other_package_are_explained() -> None:
     import pytorch_lightning
 
@@ -389,6 +508,8 @@ def nodes_of_two_ranks_equal_a_plain_loop_and_resume() -> None:
     pairs = reference.pair_ranks()
     for net in (fit(pairs).model.net, train_with_fabric(pairs)):
         torch.testing.assert_close(flatten(net), reference.replay_in_pairs(net))
+    with pytest.raises(gs.ConfigError, match="DDP within a node averages only"):
+        fit(pairs, Unfreezing())
     assert_same_weights(fit(DILOCO | pairs).model, fit(DILOCO | pairs, resume="saved/epoch=0.ckpt").model, exact=True)
 
 
@@ -406,6 +527,10 @@ ON_THREE_RANKS = [
     checkpoints_after_an_exception_and_after_sigterm_resume,
     max_time_stops_all_ranks_at_one_step_without_broadcasts,
     average_in_a_list_of_tensors_is_saved_as_its_mean_and_resumes,
+    errors_of_pytorch_may_be_caught_in_the_step_the_optimizer_and_the_strategy,
+    changes_in_validation_hooks_stay_and_resume,
+    weights_that_validation_moves_back_change_nothing,
+    unfreezing_and_new_optimizers_continue_from_the_mean_and_resume,
     fabric_finds_an_average_in_the_state,
     fabric_all_reduce_equals_ddp,
     fabric_gossip_equals_a_plain_loop_and_saves_the_mean,
@@ -417,6 +542,7 @@ ON_THREE_RANKS = [
 ON_FOUR_RANKS = [nodes_of_two_ranks_equal_a_plain_loop_and_resume]
 IN_ONE_PROCESS = [
     one_process_equals_plain_lightning,
+    one_process_follows_hooks_like_plain_lightning,
     fabric_refuses_models_that_would_train_alone,
     settings_and_the_other_package_are_explained,
 ]

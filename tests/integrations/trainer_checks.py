@@ -102,6 +102,29 @@ def gossip_equals_a_plain_loop_and_evaluates_and_saves_the_mean() -> None:
     reference.assert_same_on_all_ranks(trainer.model)
 
 
+def callbacks_may_prune_and_unfreeze() -> None:
+    class Changing(TrainerCallback):
+        def on_evaluate(self, *_: object, model: Net, **__: object) -> None:
+            model.layers[3].weight.data[0] = 0
+            model.layers[0].requires_grad_(True)
+
+    def train_with_changes(resume: str | None = None) -> Trainer:
+        net = TrainerNet()
+        net.layers[0].requires_grad_(False)
+        trainer = make_trainer(DILOCO, net, max_steps=12)
+        trainer.add_callback(Changing())
+        net.layers[0].requires_grad_(resume is not None)
+        trainer.train(resume)
+        trainer.accelerator.wait_for_everyone()
+        return trainer
+
+    net = train_with_changes().model
+    assert not net.layers[3].weight[0].any()
+    assert not torch.equal(net.layers[0].weight, Net().layers[0].weight)
+    reference.assert_same_on_all_ranks(net)
+    assert_same_weights(train_with_changes("out/checkpoint-4").model, net, exact=True)
+
+
 def mixed_precision_equals_a_plain_loop() -> None:
     net = train(GOSSIP, bf16=True).model
     assert_same_weights(net, replay(net, autocast=torch.bfloat16)[-1])
@@ -271,6 +294,7 @@ def nodes_of_two_ranks_equal_a_plain_loop_and_resume() -> None:
 ON_THREE_RANKS = [
     all_reduce_equals_ddp,
     gossip_equals_a_plain_loop_and_evaluates_and_saves_the_mean,
+    callbacks_may_prune_and_unfreeze,
     mixed_precision_equals_a_plain_loop,
     diloco_resumes_within_a_round,
     last_checkpoint_resumes_and_needs_every_state,

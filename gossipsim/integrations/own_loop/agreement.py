@@ -44,6 +44,11 @@ def describe_settings(setup: Setup) -> dict[str, list[str]]:
     return settings | {"model": tensors} | {name: [repr(value)] for name, value in numbers.items()}
 
 
+def list_trainable_names(settings: Mapping[str, list[str]]) -> list[str]:
+    """The names of the trainable parameters in a result of :func:`describe_settings`."""
+    return [text.partition(" (")[0] for text in settings["model"] if not text.startswith("fixed ")]
+
+
 def drop_caches(tensors: list[str], model: nn.Module) -> list[str]:
     """The setting "model" without the non-persistent buffers, which may differ between ranks and runs."""
     prefixes = tuple(f"fixed {name} (" for name in list_caches(model))

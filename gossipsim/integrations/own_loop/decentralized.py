@@ -30,9 +30,10 @@ from gossipsim.integrations.own_loop.agreement import (
 from gossipsim.integrations.own_loop.asynchronous import AsynchronousMember
 from gossipsim.integrations.own_loop.driver import Driver
 from gossipsim.integrations.own_loop.elastic_team import JobFinished, StoreLost
+from gossipsim.integrations.own_loop.held_mean import HeldMean
 from gossipsim.integrations.own_loop.member import Call, MeanModel, Member
 from gossipsim.integrations.own_loop.optimizers import list_members, refresh_wrapper, unwrap_optimizer
-from gossipsim.integrations.own_loop.parameters import UserParameters
+from gossipsim.integrations.own_loop.parameters import UserParameters, mark_trainable
 from gossipsim.integrations.own_loop.placement import Placement, is_ddp
 from gossipsim.integrations.own_loop.replay import REPLAYED_RANK
 from gossipsim.integrations.own_loop.saved_state import STATE_FORMAT, pack_state, unpack_state
@@ -144,15 +145,23 @@ class Decentralized:
         self._ignored_warnings = read_ignored_warnings(ignore_warnings)
         if trace is not None and group is not None:
             raise ConfigError(["trace: a replay has no process groups; leave out group"])
-        given = optimizer if isinstance(optimizer, list | tuple) else [optimizer]
+        self._group = group
+        self._start(model, optimizer if isinstance(optimizer, list | tuple) else [optimizer], settings)
+        self._records: RunRecords | None = None
+        self._resumed_from = self.step if self._member.has_rejoined else None
+
+    def _start(
+        self, model: nn.Module, given: Sequence[Any], settings: Settings, previous: Member | None = None
+    ) -> None:
+        """Connects the ranks, and hooks into the model and the given optimizers. Collective."""
         parameters = UserParameters(model.get_submodule("module") if is_ddp(model) else model)
         require_unhooked(parameters.trainable)
         with hide_warnings(self._ignored_warnings):
-            self._placement = Placement(group, is_asynchronous=bool(max_age))
+            self._placement = Placement(self._group, is_asynchronous=bool(settings.max_age))
             self._placement.check_model(model, parameters)
             self._replayed = REPLAYED_RANK.get()
             if self._replayed is None:
-                team = self._placement.connect(parameters.device, on_failure)
+                team = self._placement.connect(parameters.device, settings.on_failure)
             else:
                 team = self._replayed.connect(parameters.device)
             self.rank = team.rank
@@ -162,22 +171,34 @@ class Decentralized:
                 optimizers = list(map(unwrap_optimizer, given))
                 self._setup, self._settings = _build_agreed_setup(parameters, optimizers, settings, team)
                 step_hooks = StepHooks(list_members(self._setup.optimizer), parameters.trainable)
-                events = self._replayed or _open_trace(trace, team)
-                member_class = AsynchronousMember if self._setup.settings.max_age and team.size > 1 else Member
-                self._member = member_class(self._setup, cast(AsynchronousTeam, team), step_hooks.step_plainly, events)
+                plain_step = step_hooks.step_plainly
+                events = self._replayed or _open_trace(settings.trace, team)
+                self._member: Member
+                if self._setup.settings.max_age and team.size > 1:
+                    self._member = AsynchronousMember(self._setup, cast(AsynchronousTeam, team), plain_step, events)
+                else:
+                    self._member = Member(self._setup, team, plain_step, events, previous)
             except BaseException:
                 team.leave()
                 raise
             if self.rank == 0:
                 warn_caller(self._setup.warnings)
                 warn_caller(warn_about_unknown_names(self._ignored_warnings))
-            self._records: RunRecords | None = None
-            self._resumed_from = self.step if self._member.has_rejoined else None
-            self._own_buffers: dict[str, Tensor] = {}  # within mean_model()
             self._driver = Driver(self._setup, self._member, self._placement, step_hooks)
         self._driver.hooks.enter_context(hide_warnings(self._ignored_warnings))
         for wrapper in given:
             refresh_wrapper(wrapper)
+
+    @_leave_inference_mode()
+    def _restart(self, optimizers: Sequence[Optimizer], trainable: Sequence[Tensor], *, mean: bool) -> None:
+        """Continues with other optimizers or parameters. The counters and the records go on. Collective."""
+        records = self._records
+        self._records = None
+        self.close(mean=mean)
+        with mark_trainable(self._model, trainable):
+            self._start(self._model, optimizers, self._setup.settings, self._member)
+        if records is not None:
+            self._keep_records(records)
 
     @property
     def is_closed(self) -> bool:
@@ -277,32 +298,26 @@ class Decentralized:
         It waits for all ranks as :meth:`join` does. It does not change the training, except that it closes the open
         swaps of `max_age`. If the strategy claims a `server_model`, the parameters are those of the server.
         """
-        if self._driver.holds_mean:
+        with self._hold_mean(keeps_changes=False):
             yield self._model
+
+    @contextmanager
+    def _hold_mean(self, *, keeps_changes: bool) -> Iterator[None]:
+        driver = self._driver
+        if driver.holds_mean:
+            yield
             return
-        mean_buffers = self._bind_to_mean()
+        with _leave_inference_mode():
+            mean = driver.join(Call.MEAN_MODEL)
+            assert mean is not None
+            held = HeldMean(self._member, self._setup.parameters, mean, keeps_changes=keeps_changes)
+        driver.held_mean = held
         try:
-            yield self._model
+            yield
         finally:
-            self._bind_to_own_row(mean_buffers)
-
-    @_leave_inference_mode()
-    def _bind_to_mean(self) -> dict[str, Tensor]:
-        mean = self._driver.join(Call.MEAN_MODEL)
-        assert mean is not None
-        self._own_buffers = {name: values.clone() for name, values in self._member.untrained.read(mean.buffers).items()}
-        self._member.rounds.engine.bind(mean.row)
-        self._member.untrained.restore(mean.buffers)
-        self._driver.holds_mean = True
-        return mean.buffers
-
-    @_leave_inference_mode()
-    def _bind_to_own_row(self, mean_buffers: dict[str, Tensor]) -> None:
-        self._driver.holds_mean = False
-        if not self.is_closed:
-            self._member.rounds.engine.bind(None)
-        self._member.untrained.leave_mean(self._own_buffers, mean_buffers)
-        self._own_buffers = {}
+            driver.held_mean = None
+            with _leave_inference_mode():
+                held.release(is_closed=driver.is_closed)
 
     @_leave_inference_mode()
     def join(self) -> None:
@@ -329,7 +344,8 @@ class Decentralized:
         self._driver.read_model("state_dict()")
         own_state = self._member.state_dict()
         rounds = own_state.pop("rounds")
-        own_state["buffers"] |= self._own_buffers
+        if self._driver.held_mean is not None:
+            self._driver.held_mean.correct_state(own_state)
         identity = {"rank": self.rank, "nodes": self.nodes, "settings": copy.deepcopy(self._settings)}
         identity["format"] = STATE_FORMAT
         entries = identity | pytree.tree_map_only(Tensor, torch.clone, own_state) | {"rounds": rounds}
@@ -391,17 +407,22 @@ class Decentralized:
         if not self._placement.writes_records or self._replayed is not None:
             return
         mix = self._member.rounds.mix
-        if self._records is None:
+        records = self._records
+        if records is None:
             from gossipsim.integrations.own_loop.records import (
                 RunRecords,  # only these scripts need the code of experiments
             )
 
-            self._records = RunRecords(self._setup, resumed_from=self._resumed_from)
-            atexit.register(self._close_records_at_exit)
-            self._driver.hooks.callback(atexit.unregister, self._close_records_at_exit)
+            records = RunRecords(self._setup, resumed_from=self._resumed_from)
+            self._keep_records(records)
         counters = {"step": self.step, "round": mix.round, "bytes_sent": self._placement.scale_to_job(self.bytes_sent)}
         of_strategy = {name: value for name, _, value in self._member.rounds.nodes.records.take()}
-        self._records.append(of_strategy | values | counters | {"messages": mix.traffic.messages})
+        records.append(of_strategy | values | counters | {"messages": mix.traffic.messages})
+
+    def _keep_records(self, records: RunRecords) -> None:
+        self._records = records
+        atexit.register(self._close_records_at_exit)
+        self._driver.hooks.callback(atexit.unregister, self._close_records_at_exit)
 
     @_leave_inference_mode()
     def close(self, mean: bool | None = None) -> None:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gossipsim.integrations.own_loop.engine import UserStep
+from gossipsim.integrations.own_loop.held_mean import HeldMean
 from gossipsim.integrations.own_loop.loader_workers import count_unprotected_workers, protect_loader_workers
 from gossipsim.integrations.own_loop.member import Call, Load, MeanModel, Member
 from gossipsim.integrations.own_loop.model_hooks import install_model_hooks, list_held_models, watch_savers
@@ -54,7 +55,8 @@ class Driver:
     """Hooks into the user's model and optimizers until :meth:`close`.
 
     Attributes:
-        holds_mean: Whether the model has the mean of all nodes at present.
+        held_mean: The mean of all nodes, while the model has it.
+        refuses_unfreezing: False if a framework starts the training again for the parameters that are unfrozen.
         hooks: Is closed with the driver.
     """
 
@@ -65,7 +67,8 @@ class Driver:
         self._parameters = setup.parameters
         self._run_steps = setup.algorithm.steps
         self.is_closed = False
-        self.holds_mean = False
+        self.held_mean: HeldMean | None = None
+        self.refuses_unfreezing = True
         self._is_prepared = False  # the strategy waits for this node's gradient, and the model is at its point
         self._has_overrun = False
         self._has_reported_bypass = False
@@ -93,6 +96,10 @@ class Driver:
     def is_running(self) -> bool:
         """Whether the strategy has control."""
         return self._member.rounds.is_running
+
+    @property
+    def holds_mean(self) -> bool:
+        return self.held_mean is not None
 
     def has_own_weights(self) -> bool:
         """Whether the model may differ from the mean of all nodes."""
@@ -142,6 +149,8 @@ class Driver:
                 self._parameters.check_identity()
                 self._warn_replaced_state()
             self._member.untrained.notice_changes()
+            if self.refuses_unfreezing:
+                self._parameters.check_frozen()
             rounds.engine.check_model()
             with defer_handlers():
                 self._is_prepared = self._member.reach_gradient()
@@ -232,9 +241,10 @@ class Driver:
     def _before_load(self, module: nn.Module, *_: object) -> None:
         if self.is_running:
             return
-        if self.holds_mean:
-            text = "weights that are loaded within mean_model() are dropped at its end; load them outside"
-            warn_caller([WarningText("loop-order", text)])
+        if self.held_mean is not None:
+            if not self.held_mean.keeps_changes:
+                text = "weights that are loaded within mean_model() are dropped at its end; load them outside"
+                warn_caller([WarningText("loop-order", text)])
             return
         parameters = self._parameters
         untrained = set(parameters.apart)

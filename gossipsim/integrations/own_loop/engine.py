@@ -163,7 +163,6 @@ class UserLoopEngine(LoopEngine):
             ValueError: The model no longer fits its row.
         """
         node = self.node
-        self._parameters.check_frozen()
         if [p.data_ptr() for p in node.parameters] != node.places:
             self._parameters.check_kinds()
             self._rebind_to_row(node)

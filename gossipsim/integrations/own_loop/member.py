@@ -5,13 +5,14 @@ from __future__ import annotations
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import nullcontext
 from enum import Enum, IntEnum
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from gossipsim.engines.optimizer_state import optimizer_to_tree
 from gossipsim.engines.outside_row import restore_buffers
@@ -160,6 +161,7 @@ class Member:
     Args:
         plain_step: Steps the optimizers with their own methods.
         trace: Receives the row after every step.
+        previous: A closed member with the same model, whose counters and tracked objects this one takes over.
 
     Attributes:
         rounds: The strategy among the present members.
@@ -172,7 +174,9 @@ class Member:
     _swaps: Swaps | None = None  # replace the exchanges that wait
     _are_all_closing = True  # at the last wait for all ranks
 
-    def __init__(self, setup: Setup, team: Team, plain_step: Callable[..., Any], trace: Trace) -> None:
+    def __init__(
+        self, setup: Setup, team: Team, plain_step: Callable[..., Any], trace: Trace, previous: Member | None = None
+    ) -> None:
         self.team, self._setup, self._idle_step = team, setup, UserStep(plain_step, has_gradient=False)
         self._trace = trace
         self._model = setup.model
@@ -195,9 +199,13 @@ class Member:
         self.untrained = UntrainedState(setup.parameters)
         if isinstance(team, ElasticTeam):
             self._recover(None)
-        else:
+        elif previous is None:
             self._restart(_Standing())
+        else:
+            self._succeed(previous.rounds)
         self.untrained.accept_frozen()
+        if previous is not None:
+            self.untrained.take_over(previous.untrained, self._list_own_names())
         self.loads.watch(self.rounds.nodes.X[0])
         self.trace_row("start")
 
@@ -205,6 +213,15 @@ class Member:
     def rounds(self) -> Rounds:
         assert self._rounds is not None
         return self._rounds
+
+    @property
+    def remembers_weights(self) -> bool:
+        """Whether the strategy must start again if the weights change outside of a step."""
+        return self.rounds.has_state or self._needs_equal_models
+
+    def save_other_optimizer(self, optimizer: Optimizer) -> None:
+        """Makes :meth:`state_dict` save the optimizer that will replace the present one before the next step."""
+        self._optimizer = optimizer
 
     def read_common_step(self) -> int:
         """See :attr:`gossipsim.Decentralized.common_step`."""
@@ -432,7 +449,7 @@ class Member:
         row = rounds.engine.read_model()
         load = self.loads.compare(row)
         self.loads.stop()
-        is_harmless = not rounds.has_state and not self._needs_equal_models
+        is_harmless = not self.remembers_weights
         if load is Load.NOTHING or (load is Load.ASSIGNED and is_harmless):
             return
         self._loaded_row = row.clone()  # catching up with the others may overwrite it
@@ -461,6 +478,22 @@ class Member:
         if self._needs_equal_models:
             world = World(len(self.team.members), self.team.control)
             copy_model(self._model, world, {0: list(range(1, world.size))}, self._setup.personal.names)
+        self._continue_counting(rounds)
+
+    def _succeed(self, rounds: Rounds) -> None:
+        """Starts the strategy after that of an earlier member. New layers get the weights of rank 0. Collective."""
+        world = World(len(self.team.members), self.team.control)
+        copy_model(self._model, world, {0: list(range(1, world.size))}, self._list_own_names())
+        self._continue_counting(rounds)
+
+    def _list_own_names(self) -> Collection[str]:
+        """The parameters and buffers that are meant to differ between the ranks."""
+        if self._setup.algorithm.is_isolated:
+            return {name for name, _ in (*self._model.named_parameters(), *self._model.named_buffers())}
+        return self._setup.personal.names
+
+    def _continue_counting(self, rounds: Rounds) -> None:
+        """Starts the strategy at the step, the round and the traffic of earlier rounds."""
         traffic = rounds.mix.traffic if rounds.nodes.step else Traffic()
         self._replace_rounds(rounds.nodes.step, rounds.mix.round)
         self.rounds.mix.traffic.messages += traffic.messages

@@ -8,7 +8,8 @@ would be misaligned. With several types, or with the shards of FSDP, all need on
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -34,6 +35,20 @@ def get_local(tensor: Any) -> Tensor:
     """The numbers of a tensor that this rank has, without a copy. Writing to them is invisible to autograd."""
     local: Tensor = tensor.detach().to_local().data if is_sharded(tensor) else tensor.data
     return local
+
+
+@contextmanager
+def mark_trainable(model: nn.Module, trainable: Iterable[Tensor]) -> Iterator[None]:
+    """A context in which exactly these parameters of a model have `requires_grad`."""
+    ids = set(map(id, trainable))
+    switched = [p for p in model.parameters() if p.requires_grad != (id(p) in ids)]
+    for p in switched:
+        p.requires_grad_(id(p) in ids)
+    try:
+        yield
+    finally:
+        for p in switched:
+            p.requires_grad_(id(p) not in ids)
 
 
 class UserParameters:

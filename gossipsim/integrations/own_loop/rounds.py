@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import copy
 import math
+import operator
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -29,6 +30,7 @@ from greenlet import getcurrent, greenlet
 from torch import Tensor, nn
 
 from gossipsim.integrations.own_loop.engine import Request, Tape, UserLoopEngine, UserStep
+from gossipsim.integrations.own_loop.parameters import mark_trainable
 from gossipsim.integrations.own_loop.saved_state import migrate_rows
 from gossipsim.integrations.own_loop.settings import Setup
 from gossipsim.integrations.own_loop.swaps import SwappingMix, Swaps, add_correction
@@ -50,6 +52,9 @@ UNRESUMABLE = -1
 
 _SAMPLED_STEPS = 16
 """A strategy is assumed to take local steps if it declares fewer rounds than steps over this many steps."""
+
+_BACKTRACE_FRAMES = 64
+"""The number of C frames that PyTorch collects for each of its errors, even for one that is caught."""
 
 
 class Rounds:
@@ -79,7 +84,8 @@ class Rounds:
         parameters.copy_to_row()
         shard = torch.arange(setup.settings.samples or 1, device="cpu")
         engine = partial(UserLoopEngine, parameters=parameters)
-        self.nodes = _OwnNodes(world, cast(Any, None), config, [shard], None, engine=engine)
+        with mark_trainable(parameters.model, parameters.trainable):  # the script may have frozen or unfrozen some
+            self.nodes = _OwnNodes(world, cast(Any, None), config, [shard], None, engine=engine)
         if parameters.mirror is not None and not parameters.is_sharded:  # the sets belong to the user's parameters
             self.nodes.oracles = Oracles(None, setup.model, optimizer)
         self.engine = cast(UserLoopEngine, self.nodes.engine)
@@ -108,7 +114,7 @@ class Rounds:
         self._resumes = 0  # within this round
         self._round_steps: int | None = None  # the number of steps in the recorded round, if known
         self._warned: set[str] = set()
-        self._coroutine = greenlet(self._run_rounds)
+        self._coroutine = _create_coroutine(self._run_rounds)
         self._thread = threading.get_ident()
         self.has_begun = False
         self.has_failed = False
@@ -167,7 +173,7 @@ class Rounds:
                 "optimizer.step() from one thread until a round ends. With a reentrant checkpoint around the whole "
                 "model, call wants_gradient() before the forward pass"
             )
-        self._coroutine = greenlet(self._run_rounds)
+        self._coroutine = _create_coroutine(self._run_rounds)
         self._thread = threading.get_ident()
 
     @property
@@ -287,6 +293,15 @@ class Rounds:
         state["node"]["x"] = row
         strategy: Tree = copy.deepcopy(self._runner.state.state_dict())
         return state | {"mix": self.mix.state_dict(), "strategy": strategy, "observer": self._clock.read_stepping()}
+
+
+def _create_coroutine(run: Callable[[UserStep], None]) -> greenlet:
+    """A greenlet in which a backtrace of PyTorch ends before it reaches the first frame.
+
+    Beyond that frame lies stack memory that the user's loop has reused, and reading it as frames crashes the process.
+    Each `operator.call` adds a C frame, but no line to a traceback.
+    """
+    return greenlet(partial(operator.call, *[operator.call] * _BACKTRACE_FRAMES, run))
 
 
 @dataclass(frozen=True)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.engines.outside_row import restore_buffers
+from gossipsim.engines.tracing.replay import have_same_bits
 from gossipsim.integrations.own_loop.copying import average_tensors, find_unequal_shapes
 from gossipsim.integrations.own_loop.parameters import UserParameters, get_local, is_sharded
 from gossipsim.integrations.own_loop.trace import hash_row
@@ -62,6 +63,17 @@ class UntrainedState:
             known = self._list_weights()
             self._tracked.get_submodule(TRACKED).append(holder)  # type: ignore[operator]
             self._checksums |= {name: _hash(p) for name, p in self._list_weights().items() if name not in known}
+
+    def take_over(self, previous: UntrainedState, own_names: Collection[str]) -> None:
+        """Tracks what the state of an earlier training of the model has tracked.
+
+        Args:
+            own_names: The weights in which the ranks differ. They are part of this state if they are frozen.
+        """
+        self._held = previous._held
+        for module in previous._tracked.get_submodule(TRACKED).children():
+            self.track(module)
+        self._changed = self._checksums.keys() & {*previous._changed, *own_names}
 
     def end_step(self) -> None:
         """Notes the weights that have had no gradient so far, so that the next step sees if the script writes them."""
@@ -137,11 +149,15 @@ class UntrainedState:
         restore_buffers(self._tracked, {name: values[name] for name in names if name.startswith(TRACKED)})
         restore_buffers(self._parameters.model, {name: values[name] for name in names if not name.startswith(TRACKED)})
 
-    def leave_mean(self, own: Mapping[str, Tensor], mean: Mapping[str, Tensor]) -> None:
-        """Restores the node's own values. Held tensors that the script has changed stay, such as its best weights."""
-        held = self._read_held(with_numbers=False)
-        unchanged = {name for name in held.keys() & mean.keys() if _hash(held[name]) == _hash(mean[name])}
-        self.restore({name: values for name, values in own.items() if name in unchanged or not name.startswith(HELD)})
+    def find_written(self, mean: Mapping[str, Tensor], *, only_held: bool) -> set[str]:
+        """The names in a restored result of :meth:`average` whose values have changed since, or that are gone.
+
+        Args:
+            only_held: Whether to look only at held tensors, such as the best weights of a script.
+        """
+        present = self._read_held(with_numbers=False) if only_held else self.read(mean)
+        names = [name for name in mean if name.startswith(HELD) or not only_held]
+        return {name for name in names if name not in present or not _are_equal(present[name], mean[name])}
 
     def load(self, values: Mapping[str, Tensor]) -> None:
         """Restores a saved result of :meth:`read`, whose weights then stay part of this state."""
@@ -169,6 +185,10 @@ class UntrainedState:
             if type(p) is nn.Parameter and p.is_floating_point() and p.itemsize > 1
             if p.layout == torch.strided and not p.is_meta
         }
+
+
+def _are_equal(present: Tensor, mean: Tensor) -> bool:
+    return have_same_bits(get_local(present), mean.to(present.device))
 
 
 def _hash(weights: Tensor) -> int:

@@ -248,12 +248,15 @@ def test_tracking_on_one_node_is_plain_lbfgs() -> None:
     torch.testing.assert_close(train(is_wrapped=True), train(is_wrapped=False))
 
 
-def test_unfreezing_is_refused() -> None:
+def test_unfreezing_is_refused_with_a_remedy_that_works() -> None:
     model = mlp()
     model[0].requires_grad_(False)
-    gs.Decentralized(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.1))
+    gossip = gs.Decentralized(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.1))
     with pytest.raises(ValueError, match="a parameter was unfrozen"):
         take_steps(model.requires_grad_(True), optimizer, batches(0))
+    gossip.close()
+    with gs.Decentralized(model, optimizer):
+        take_steps(model, optimizer, batches(0))
 
 
 def test_state_of_other_settings_is_refused() -> None:
