@@ -61,6 +61,8 @@ class Problem:
     homogeneous = _Member[bool](False)
     label_names = _Member[Sequence[object] | None](None)
     requested_split = _Member[Mapping[str, int] | None](None)
+    tests_on_whole_set = _Member[bool](False)
+    needs_val_size = _Member[bool](False)
     entries = _Member[Sequence[str]](())
     with_entries = _Member[Callable[[Sequence[str]], Any] | None](None)
 

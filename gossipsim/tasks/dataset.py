@@ -471,6 +471,8 @@ class DatasetTask:
         inherited = {"shards": base.shards, "groups": base.groups}
         if uses_base_test_set:
             inherited |= {"test_shards": base.test_shards, "test_groups": base.test_groups}
+        if base.tests_on_whole_set:
+            inherited |= {"tests_on_whole_set": True, "needs_val_size": base.needs_val_size}
         vars(self).update({name: value for name, value in inherited.items() if value is not None})
         for role, name in {"train": "groups", "test": "test_groups"}.items():
             if self._groups is not None and role in sets.sources and sets.hosting.rows is None:

@@ -333,8 +333,8 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
     return TaskFacts(
         name=type(task).__name__,
         splits=frozenset(problem.datasets.keys() - {"train"}),
-        tests_on_whole_set=getattr(task, "tests_on_whole_set", False),
-        needs_val_size=getattr(task, "needs_val_size", False) and "val" not in problem.datasets,
+        tests_on_whole_set=problem.tests_on_whole_set,
+        needs_val_size=problem.needs_val_size and "val" not in problem.datasets,
         num_classes=classes,
         has_classes=has_classes,
         lacks_class_indices=not problem.loads_batches and (not has_indices or classes < 2),
