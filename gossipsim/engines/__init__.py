@@ -13,6 +13,7 @@ The interface
 The plain PyTorch step
     loop               one node after the other, for every model and optimizer
     first_step         what the first step of the user's optimizer shows
+    master_weights     refuses an optimizer whose own copy of the weights undoes exchanges
     emulation          products in types that the processor emulates
     accumulation       micro-batches
     reading            the batches of the nodes

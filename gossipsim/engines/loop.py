@@ -40,6 +40,7 @@ from gossipsim.engines.first_step import (
     watch_step,
 )
 from gossipsim.engines.layout import aligned, allocate_zero_rows
+from gossipsim.engines.master_weights import MasterWeightsCheck
 from gossipsim.engines.node import (
     LATE_DRAWS,
     AttachNodeId,
@@ -105,6 +106,8 @@ class LoopEngine(Engine):
         watched = self.optimizers[:1] if context.config.watches_optimizer else []
         self._watches_step = any(map(has_unknown_step, watched))
         self._may_need_closure = any(map(may_hide_closure, watched))  # until the first step
+        self._master_weights = MasterWeightsCheck(mixes_state=context.config.every_state)
+        self._master_weights.is_settled = not self._watches_step
 
     def _build_node(self, k: int, node_id: int) -> Node:
         """The k-th hosted node, with its initial parameters in row k."""
@@ -431,10 +434,11 @@ class LoopEngine(Engine):
         """Clips the gradients and calls `optimizer.step`, which updates the row through the parameters."""
         node = self._nodes[k]
         try:
-            if self._watches_step:
-                self._take_first_step(k)
-            else:
-                self._apply_optimizer(k)
+            with nullcontext() if self._master_weights.is_settled else self._master_weights.watch(node, self._rows[k]):
+                if self._watches_step:
+                    self._take_first_step(k)
+                else:
+                    self._apply_optimizer(k)
         except Exception as error:
             self._rebind_to_row(node)
             self._diverge_or_raise(error, k, self._context.X[k])
