@@ -74,6 +74,7 @@ def _engine_support() -> str:
         "`closed`": support.CLOSED,
         "`fast` (compiled)": support.COMPILED_LOOP,
         "`fast` (kernels)": support.CONVOLUTIONAL,
+        "`blocks`": support.BLOCKS,
         "`stacked`": support.STACKED,
         "`functions`": support.FUNCTIONS,
     }

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 UNFIT_BATCH = -1
 """Replaces the checksum of a batch in :meth:`Engine.describe_batches`."""
 
-COMPILED_ENGINES = ("closed", "fast")
+COMPILED_ENGINES = ("closed", "fast", "blocks")
 """The engines that match PyTorch only up to rounding. A checkpoint therefore records whether one of them wrote it."""
 
 
@@ -60,7 +60,7 @@ class Engine(ABC):
     :mod:`~gossipsim.engines.support` need to override them.
 
     Attributes:
-        name: "loop", "stacked", "closed", "fast" or "functions".
+        name: "loop", "stacked", "blocks", "closed", "fast" or "functions".
         is_layout_invariant: Whether results for a node depend on that node alone, on every process.
         shares_models: Whether several nodes share a model and an optimizer, so there are no individual nodes.
         autograd_reason: Why a compiled engine has used autograd for a hosted node, or None.

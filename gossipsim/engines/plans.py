@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -33,19 +34,41 @@ from gossipsim.engines.joint_steps import gains_from_joint_steps
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.private_loop import PrivateLoopEngine
-from gossipsim.engines.pytorch_checks import try_stacking, try_steps
+from gossipsim.engines.pytorch_checks import refuse_after_error, try_fixed_blocks, try_stacking, try_steps
 from gossipsim.engines.quick_loop import QuickLoopEngine
 from gossipsim.engines.refusals import NOT_APPLICABLE, Refusal, Relevance
-from gossipsim.engines.stacked.engine import StackedEngine, get_block_bytes, plan_blocks, predict_batch_sizes
+from gossipsim.engines.stacked.engine import (
+    BLOCK_BYTES,
+    StackedEngine,
+    get_block_bytes,
+    measure_node_bytes,
+    plan_blocks,
+    predict_batch_sizes,
+    split_into_blocks,
+)
+from gossipsim.engines.stacked.fixed_blocks import FixedBlockEngine
 from gossipsim.engines.task_edits import find_edited_loss
 from gossipsim.spec.introspection.python_code import read_code
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.tasks.task import Task
+from gossipsim.utils.trials import TRIAL_ERRORS
 from gossipsim.world.rank_devices import measure_gpu_share
 
 MIN_STACKED_NODES = 4
 """With fewer nodes per process, stacking them gains nothing."""
+
+MAX_LOOP_NODES = 64
+"""Up to this many nodes, a model that is not compiled keeps the bits of the loop on a CPU."""
+
+MAX_TINY_BYTES = 1 << 19
+"""If the step of one node touches more memory, a traced pass is as fast as its share of a block."""
+
+MAX_BLOCK_NODES = 256
+"""Larger blocks save little more, and a process computes a whole block even if it hosts only one of its nodes."""
+
+MIN_BLOCK_NODES = 6
+"""The Python of one block costs as much as the traced passes of this many tiny nodes."""
 
 MIN_BATCH_PRODUCTS = 1 << 17
 """With fewer multiplications per batch, a loss that needs autograd for each node costs more than compilation saves."""
@@ -73,6 +96,7 @@ class Request:
         allows_layers: False excludes compiled layers from "fast".
         context: The nodes of this process; None before they exist.
         shards: Their samples.
+        batch_sizes: The batch sizes of all N nodes. Empty unless N is above :data:`MAX_LOOP_NODES`.
     """
 
     config: NodeConfig
@@ -83,6 +107,7 @@ class Request:
     allows_layers: bool = True
     context: EngineContext | None = None
     shards: Sequence[torch.Tensor] = ()
+    batch_sizes: Sequence[int] = ()
 
     @property
     def engine(self) -> str:
@@ -298,6 +323,42 @@ def _plan_faster_kernels(request: Request) -> Plan | Refusal:
     return Plan(ConvolutionalEngine, "fast", f"autograd with faster kernels{obstacle}, ")
 
 
+def _plan_fixed_blocks(request: Request) -> Plan | Refusal:
+    """The engine "blocks" for many tiny nodes: if a trial has the results of the loop, up to rounding."""
+    context = request.context
+    if context is None or not request.batch_sizes:
+        return NOT_APPLICABLE
+    if refusal := _find_block_obstacle(request, context):
+        return refusal
+    batch_size = max(request.batch_sizes)
+    try:
+        node_bytes = measure_node_bytes(context, batch_size)
+    except TRIAL_ERRORS as error:  # from custom code; if it is a bug, the loop will raise it with its location
+        return refuse_after_error(error)
+    if node_bytes > MAX_TINY_BYTES:
+        return NOT_APPLICABLE
+    max_nodes = min(MAX_BLOCK_NODES, BLOCK_BYTES // max(node_bytes, 1))
+    blocks = list(split_into_blocks(np.array(request.batch_sizes), max_nodes))
+    if len(blocks) * MIN_BLOCK_NODES > len(request.batch_sizes):
+        return Refusal("the nodes' batches differ in size")
+    plan = Plan(partial(FixedBlockEngine, blocks=blocks), "blocks", empty_engine=EmptyEngine)
+    return try_fixed_blocks(context, batch_size) or plan
+
+
+def _find_block_obstacle(request: Request, context: EngineContext) -> Refusal | None:
+    config = request.config
+    profile = request.profile
+    if context.augment.custom:  # one process might get batches that it cannot stack
+        return Refusal("the augmentation is not built in")
+    if config.init == "independent" and support.Feature.INTEGER_BUFFERS in profile.features:
+        return Refusal(profile.features[support.Feature.INTEGER_BUFFERS])  # a process compares only its own nodes
+    if refusal := profile.find_refusal(support.BLOCKS):
+        return refusal
+    if not (config.may_try_loss and profile.may_try_oracles):
+        return Refusal("the loss or an oracle may have effects")
+    return None
+
+
 def _plan_stacked(request: Request) -> Plan | Refusal:
     """The engine "stacked" on request: whenever it works."""
     plan = Plan(StackedEngine, "stacked", "requested", empty_engine=EmptyEngine)
@@ -307,7 +368,7 @@ def _plan_stacked(request: Request) -> Plan | Refusal:
 def _plan_stacked_on_gpu(request: Request) -> Plan | Refusal:
     """The engine "stacked" for "auto": if a trial has the results of the loop, up to rounding."""
     context = request.context
-    if not request.on_gpu:  # on a CPU, the bits must not depend on the number of processes
+    if not request.on_gpu:  # its bits depend on the number of processes
         return NOT_APPLICABLE
     if context is None or len(context.ids) < MIN_STACKED_NODES:
         return Refusal(f"fewer than {MIN_STACKED_NODES} nodes in this process")
@@ -351,6 +412,7 @@ CANDIDATES = (
     Candidate(_plan_closed_form, ("auto", "closed", "fast"), is_compiled=True),
     Candidate(_plan_compiled_layers, ("auto", "fast"), is_compiled=True),
     Candidate(_plan_faster_kernels, ("auto", "fast"), is_compiled=True),
+    Candidate(_plan_fixed_blocks, ("auto",), is_compiled=True),
     Candidate(_plan_stacked, ("stacked",), is_local=True),
     Candidate(_plan_stacked_on_gpu, ("auto",), is_local=True),
 )

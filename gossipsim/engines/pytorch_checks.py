@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -20,7 +22,8 @@ from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig, Streams
 from gossipsim.engines.refusals import Refusal, Unstackable
 from gossipsim.engines.stacked.engine import StackedEngine, predict_batch_sizes
-from gossipsim.engines.tolerances import GRADIENT_TOLERANCE, RELU_TOLERANCE
+from gossipsim.engines.stacked.fixed_blocks import FixedBlockEngine
+from gossipsim.engines.tolerances import GRADIENT_TOLERANCE, choose_tolerance
 from gossipsim.spec.introspection.structure import describe_structure
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, seeded
@@ -154,19 +157,31 @@ def try_stacked_forward_pass(
     return None
 
 
-def try_stacking(context: EngineContext, shards: Sequence[Tensor]) -> Refusal | None:
+def try_stacking(
+    context: EngineContext, shards: Sequence[Tensor], make: Callable[[EngineContext], StackedEngine] = StackedEngine
+) -> Refusal | None:
     """Why the gradients or the steps of a few stacked nodes differ from those of the loop, or None."""
     try:
-        return _compare_stacked(StackedEngine(_copy_nodes(context, shards)), LoopEngine(_copy_nodes(context, shards)))
+        return _compare_stacked(make(_copy_nodes(context, shards)), LoopEngine(_copy_nodes(context, shards)))
     except Unstackable as error:
         return Refusal(str(error))
     except TRIAL_ERRORS as error:  # from custom code; if it is a bug, the loop will raise it with its location
         return refuse_after_error(error)
 
 
+def try_fixed_blocks(context: EngineContext, batch_size: int) -> Refusal | None:
+    """:func:`try_stacking` for the engine "blocks". Every process tries the same nodes, on the first samples."""
+    ids = range(TRIAL_NODES)
+    shards = (torch.arange(TRIAL_NODES * batch_size) % len(context.train)).split(batch_size)
+    with warnings.catch_warnings():
+        # Without a batched form of an operator, `vmap` warns and loops over the nodes.
+        warnings.filterwarnings("error", "There is a performance drop")
+        return try_stacking(replace(context, ids=ids, keys=ids), shards, partial(FixedBlockEngine, blocks=[ids]))
+
+
 def _compare_stacked(stacked: StackedEngine, loop: LoopEngine) -> Refusal | None:
     def are_close(values: Tensor, reference: Tensor) -> bool:
-        return bool((values - reference).norm() <= RELU_TOLERANCE * reference.norm())
+        return bool((values - reference).norm() <= choose_tolerance(reference) * reference.norm())
 
     X, loop_X = stacked._context.X, loop._context.X
     rows = range(len(X))

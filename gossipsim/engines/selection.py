@@ -3,6 +3,7 @@
     closed     linear models with a loss in closed form: machine code for all nodes, equal to PyTorch up to rounding
     fast       neural networks: machine code or faster kernels, equal to PyTorch up to rounding
     functions  the Python functions of `minimize`: traces or direct calls, and one optimizer
+    blocks     many tiny nodes on a CPU: fixed blocks under `torch.vmap`, equal to PyTorch up to rounding
     stacked    all nodes in one forward and backward pass, equal to PyTorch up to rounding
     loop       one node after the other; works for every model and optimizer, and traces small models
 
@@ -11,9 +12,9 @@ run (:mod:`~gossipsim.engines.support`), implement all operations of the model, 
 (:mod:`~gossipsim.engines.pytorch_checks`). To add one, write its `plan` function in :mod:`~gossipsim.engines.plans`,
 and enter it in `CANDIDATES`.
 
-"auto" selects "closed" or "fast" for several nodes if possible. That depends only on the run, so all processes select
-the same. On a GPU it selects "stacked" instead, if a trial on a few nodes agrees with the loop. No clock takes part in
-the selection, since results must not depend on one.
+"auto" selects "closed" or "fast" for several nodes if possible, and otherwise "blocks" for many tiny ones. That depends
+only on the run, so all processes select the same. On a GPU it selects "stacked" instead, if a trial on a few nodes
+agrees with the loop. No clock takes part in the selection, since results must not depend on one.
 
 A requested "fast" selects "closed" for linear models, and means "auto" on a GPU.
 
@@ -35,7 +36,7 @@ from gossipsim.data.columns import Pair
 from gossipsim.data.problem import Problem
 from gossipsim.engines.base import COMPILED_ENGINES, EngineContext
 from gossipsim.engines.node import NodeConfig
-from gossipsim.engines.plans import CANDIDATES, Candidate, Plan, Request, choose_loop
+from gossipsim.engines.plans import CANDIDATES, MAX_LOOP_NODES, Candidate, Plan, Request, choose_loop
 from gossipsim.engines.pytorch_checks import try_stacked_forward_pass
 from gossipsim.engines.refusals import NOT_APPLICABLE, Refusal, Unstackable, combine_refusals, format_refusal
 from gossipsim.engines.stacked.engine import UNEQUAL_MODELS
@@ -52,6 +53,9 @@ def supervise_selected_engine(context: EngineContext, world: World, shards: list
     request = Request(
         context.config, context.task, context.train, context.X.is_cuda, world.nodes == 1, context=context, shards=shards
     )
+    if world.nodes > MAX_LOOP_NODES and request.engine == "auto" and not request.on_gpu:
+        sizes = torch.tensor(context.batches.sizes, dtype=torch.float64).reshape(-1, 1)
+        request = replace(request, batch_sizes=world.all_gather(sizes, world.nodes)[:, 0].long().tolist())
     return EngineSupervisor(context, world, partial(select_engine, request, world), request.engine)
 
 
@@ -59,7 +63,7 @@ def select_engine(request: Request, world: World, *, compiled: bool = True, laye
     """The engine for the nodes of this process, which are those of `request.context`. Collective.
 
     Args:
-        compiled: False excludes "closed" and "fast" from "auto".
+        compiled: False excludes "closed", "fast" and "blocks" from "auto".
         layers: False excludes compiled layers from "fast".
 
     Raises:
@@ -113,9 +117,9 @@ def check_requested_engine(
     )
 
 
-def is_compiled_by_auto(config: NodeConfig, task: Task, train: Pair) -> bool:
-    """Whether "auto" may compile or trace for several nodes, so results equal the loop's only up to rounding."""
-    if config.may_trace:
+def is_compiled_by_auto(config: NodeConfig, task: Task, train: Pair, nodes: int = 2) -> bool:
+    """Whether "auto" may compile, stack or trace for several nodes, so results equal the loop's only up to rounding."""
+    if config.may_trace or nodes > MAX_LOOP_NODES:
         return True
     return isinstance(_plan_compiled(_make_request(replace(config, engine="auto"), task, train)), Plan)
 
@@ -167,6 +171,8 @@ def _choose_first(
         return Choice(engine, plan.name, plan.detail)
     accuracy = "equal up to rounding" if request.engine == "auto" else "requested"
     code = None if plan.network is None else request.profile.code
+    if plan.name == "blocks":  # it runs the user's loss, and replaces traces that may serve again after a switch
+        return Choice(engine, plan.name, accuracy, make_loop=choose_loop(request))
     return Choice(engine, plan.name, plan.detail + accuracy, plan.network, code, _watch_loss(request, plan))
 
 

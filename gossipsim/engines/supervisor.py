@@ -34,6 +34,7 @@ class Choice(NamedTuple):
         network: The compiled network, which also serves evaluations.
         code: The Python code that the network replaces.
         has_changed_loss: Tells whether the task's loss has changed since the engine compiled it.
+        make_loop: Builds the loop that takes over from an engine whose nodes share their models.
     """
 
     engine: Engine
@@ -42,13 +43,14 @@ class Choice(NamedTuple):
     network: CompiledModel | None = None
     code: CodeReport | None = None
     has_changed_loss: Callable[[], bool] | None = None
+    make_loop: Callable[[EngineContext], Engine] = LoopEngine
 
 
 class EngineSupervisor:
     """The current engine of a process's nodes.
 
     Args:
-        select: Selects the engine. With `compiled=False` it excludes "closed" and "fast", and with `layers=False`
+        select: Selects the engine. With `compiled=False` it excludes the `COMPILED_ENGINES`, and with `layers=False`
             compiled layers. Collective.
         requested: "auto", or the name of an engine that must not be replaced.
 
@@ -193,7 +195,13 @@ class EngineSupervisor:
         self.engine.load_state_dict(trees)
 
     def _use_choice(self, choice: Choice) -> None:
-        self.engine, self._name, self._reason, self.compiled, self._compiled_code, self._has_changed_loss = choice
+        self.engine = choice.engine
+        self.compiled = choice.network
+        self._name = choice.name
+        self._reason = choice.reason
+        self._compiled_code = choice.code
+        self._has_changed_loss = choice.has_changed_loss
+        self._make_loop = choice.make_loop
 
     def _select_again(self, **exclusions: bool) -> None:
         with self._keep_rows():
@@ -212,7 +220,7 @@ class EngineSupervisor:
         loop = self.engine
         if loop.shares_models:
             with self._keep_rows():
-                loop = LoopEngine(self._context)
+                loop = self._make_loop(self._context)
         self._use_choice(Choice(loop, "loop", reason))
         self._switch_reason = reason
 

@@ -186,3 +186,6 @@ STACKED = Support(
     },
 )
 """The engine "stacked", which "auto" selects only on a GPU."""
+
+BLOCKS = Support({Feature.SOFT_TARGETS, Feature.AUGMENTATION, Feature.INTEGER_BUFFERS})
+"""The engine "blocks". It omits the features of "stacked" with which a node's bits may depend on its process."""

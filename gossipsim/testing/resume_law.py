@@ -86,7 +86,7 @@ def _choose_engines(parts: Parts) -> tuple[str, str]:
     if config.engine in ("closed", "fast"):
         return config.engine, config.engine
     train, _ = parts.tensors(torch.device(parts.trainer.device), parts.dtype)
-    compiled = parts.count > 1 and is_compiled_by_auto(config, parts.task, train)
+    compiled = parts.count > 1 and is_compiled_by_auto(config, parts.task, train, parts.count)
     return "auto", "auto" if compiled else "loop"
 
 

@@ -70,9 +70,9 @@ class TrainerOptions:
         init: Initial parameters: "same" on all nodes, or "independent" draws.
         engine: How a process computes the gradients of its nodes. "loop": one node after the other, with PyTorch's
             bits. "stacked": all nodes at once. "closed" (linear models) and "fast" (neural networks): compiled code,
-            equal to PyTorch up to rounding. "auto": one of these two for several nodes if possible, or "stacked" on a
-            GPU, and otherwise the loop. With "stacked", the last bits differ from PyTorch's, and can depend on the
-            number of processes.
+            equal to PyTorch up to rounding. "auto": one of these two for several nodes if possible, "stacked" on a
+            GPU, fixed blocks for more than 64 tiny nodes, and otherwise the loop. With "stacked", the last bits differ
+            from PyTorch's, and can depend on the number of processes.
         augment: Data augmentation: a callable (batch, generator) -> batch, or a list that is applied in order.
             Each node has its own generator.
         local_eval: Evaluate the nodes' own models on the whole held-out sets: true, false, or their number. With true,
