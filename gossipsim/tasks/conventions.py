@@ -29,7 +29,7 @@ from gossipsim.tasks.outputs import (
 )
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.torch_private import is_modified
-from gossipsim.utils.trials import TRIAL_ERRORS
+from gossipsim.utils.trials import TRIAL_ERRORS, call_muted
 
 Function = Callable[[Any, Any], Any]
 """A loss or a metric: (output, target) -> number."""
@@ -64,7 +64,7 @@ class Call:
     def __call__(self, output: Any, target: Any) -> Any:
         output = get_logits(output) if self.logits else output
         target = target.bool() if self.boolean else target.clone() if self.copies else target
-        return self.function(output.reshape(target.shape) if self.reshaped else output, target)
+        return call_muted(self.function, output.reshape(target.shape) if self.reshaped else output, target)
 
 
 class Form(NamedTuple):
@@ -235,7 +235,7 @@ def fit_conventions(
     richest = output if isinstance(in_training, Tensor | None) else in_training
 
     def find(function: Function, output: Any = output) -> Call:
-        if may_call(function):
+        if may_call(function, may_print=True):
             return find_call(function, output, target, boolean=boolean)
         return UntriedCall(function, boolean=boolean)
 

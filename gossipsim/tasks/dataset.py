@@ -54,7 +54,7 @@ from gossipsim.utils.files.labels import MAX_SURE_CLASSES
 from gossipsim.utils.streams import seed_non_torch_rngs, seeded
 from gossipsim.utils.text import format_error_line
 from gossipsim.utils.torch_private import get_forward_hooks
-from gossipsim.utils.trials import is_trial
+from gossipsim.utils.trials import call_muted, is_trial
 
 
 @notes_state
@@ -282,7 +282,7 @@ class DatasetTask:
             options = {}
             if self.takes_step:
                 options["step"] = 0 if self._count_steps is None else self._count_steps()
-            return parse_step_results(self.training_step(model, batch, **options))
+            return parse_step_results(call_muted(self.training_step, model, batch, **options))
         output, target = self.predict(model, batch)
         try:
             loss = self.loss_fn(output, target)

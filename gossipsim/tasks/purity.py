@@ -1,5 +1,7 @@
 """Whether a check may call the loss or the step of a task. Their effects must be those of a plain loop.
 
+A `print` does not count, since checks mute it. So debugging a loss changes nothing that they find out.
+
 If it may not, their code has to answer the questions that cannot wait for the run.
 """
 
@@ -26,7 +28,7 @@ def may_call_loss(task: Any, model: nn.Module | None = None) -> bool:
     Args:
         model: What a `training_step` gets. Checks may call its `forward` in any case, but not its other members.
     """
-    if not may_call(*list_loss_code(task)):
+    if not may_call(*list_loss_code(task), may_print=_can_be_muted(task)):
         return False
     step = Problem(task).training_step
     if step is None or model is None:
@@ -37,7 +39,7 @@ def may_call_loss(task: Any, model: nn.Module | None = None) -> bool:
     ]
     if all(isinstance(member, (*CONSTANT_TYPES, Tensor)) or _is_built_in_function(member) for member in members):
         return True
-    code = read_code([step, model])
+    code = read_code([step, model], may_print=True)
     return not (code.state or code.unknown)
 
 
@@ -69,6 +71,12 @@ def list_loss_code(task: Any) -> list[object]:
     if isinstance(task, FunctionTask):
         functions += [part for objective in task.objectives for part in objective.parts]
     return [function for function in functions if function is not None]
+
+
+def _can_be_muted(task: Any) -> bool:
+    """Whether all code of the objective was passed to a :class:`DatasetTask`, which mutes it in checks."""
+    problem = Problem(task)
+    return all(code is problem.own_loss or code is problem.training_step for code in list_loss_code(task))
 
 
 def _is_built_in_function(value: object) -> bool:

@@ -80,7 +80,7 @@ def _describe_batches(evaluator: Evaluator, row: Tensor, shard: Tensor, recorded
 
     if may_call_loss(task, nodes.template):
         functions = task.conventions.functions
-        pure = {name: call for name, call in functions.items() if may_call(call.function)}
+        pure = {name: call for name, call in functions.items() if may_call(call.function, may_print=True)}
         measure = partial(_measure, nodes, task.with_conventions(functions=pure), row)
         with suppress(Exception), trial_mode():  # the user's code may work with only one batch size
             dependent = _find_dependent_metrics(measure, sets[tried], min(sizes[tried], MAX_SAMPLES))

@@ -100,7 +100,10 @@ class NumberWatch:
         steps = [change for change in changes if change.gradients]
         if self._nodes > 1 and len(steps) > 1 and not all(change.is_by_one_node for change in steps):
             return "several nodes"
-        return "the evaluations" if len(steps) < len(changes) else None
+        # `self.steps += False` gives an object an attribute that only its class has had.
+        if any(change.before is not None for change in changes if not change.gradients):
+            return "the evaluations"
+        return None
 
     def _is_counter(self, number: Number, changes: Sequence[_Change]) -> bool:
         last = changes[-1].after

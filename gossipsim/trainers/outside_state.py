@@ -141,7 +141,8 @@ class StateWatch:
             return
         with ExitStack() as watches:
             kind = self._nodes.step, runs_model
-            if (self._remaining_steps or self._has_suspects) and kind not in self._observed_passes:
+            is_last = self._nodes.step >= self._nodes.step_clock.total  # no step follows
+            if (self._remaining_steps or self._has_suspects) and not is_last and kind not in self._observed_passes:
                 self._observed_passes.add(kind)
                 watches.enter_context(self._numbers.observe_evaluation())
             if runs_model:

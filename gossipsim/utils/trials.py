@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import builtins
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
+from typing import Any
 
 TRIAL_ERRORS = (Exception, SystemExit)
 """What the user's code may raise on made-up values. A guard against NaN often calls `sys.exit`."""
@@ -39,3 +43,29 @@ def trial_mode() -> Iterator[None]:
         yield
     finally:
         _open_trials.pop()
+
+
+def call_muted(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Calls a loss, a step or a metric. In a trial, it prints only if it fails, since the user then needs the text."""
+    if not is_trial():
+        return function(*args, **kwargs)
+    real_print = builtins.print
+    thread = threading.current_thread()
+    held: list[Callable[[], None]] = []
+
+    def hold_print(*values: object, **options: Any) -> None:
+        call = partial(real_print, *values, **options)
+        if threading.current_thread() is thread:
+            held.append(call)
+        else:
+            call()
+
+    builtins.print = hold_print
+    try:
+        return function(*args, **kwargs)
+    except Exception:
+        for call in held:
+            call()
+        raise
+    finally:
+        builtins.print = real_print

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 import sqlite3
 import sys
 from dataclasses import dataclass
@@ -88,7 +89,43 @@ def append_to_entry(x):
     logs[0].append(x)
 
 
+def add_to_alias(x):
+    calls = WEIGHTS
+    calls += 1
+
+
+def add_to_entries(x):
+    for entry in WEIGHTS.view(-1, 1):
+        entry += x  # noqa: PLW2901
+
+
+def advance(counter):
+    counter += 1
+
+
+class Warming(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.calls = torch.zeros(())
+
+    def forward(self, x):
+        calls = self.calls
+        calls += 1
+        return x * calls
+
+
+def add_to_results(output, target):
+    output -= output.max()
+    loss = functional.cross_entropy(output, target, WEIGHTS)
+    total = 0
+    for radius in RADII:
+        total += radius
+    loss += total
+    return loss
+
+
 PURE = {
+    "operators in place": add_to_results,
     "simplex": vertex_of_simplex,
     "numpy vertex": vertex_in_numpy,
     "local list": sum_of_terms,
@@ -111,6 +148,10 @@ IMPURE = {
     "out": lambda x: torch.add(x, 1, out=WEIGHTS),
     "copyto": lambda x: np.copyto(ARRAY, x),
     "alias": write_to_alias,
+    "operator on an alias": add_to_alias,
+    "operator in a loop": add_to_entries,
+    "operator in a helper": lambda x: advance(WEIGHTS),
+    "operator on an attribute": Warming(),
     "either": write_to_either,
     "default": write_to_default,
     "entry": append_to_entry,
@@ -186,7 +227,7 @@ def test_step_is_read_with_the_members_of_the_model_that_it_names():
             return super().forward(inputs)
 
         def log_loss(self, batch):
-            print("step")
+            LOGS["loss"].append(batch)
 
     def make_task(step):
         return DatasetTask(torch.utils.data.TensorDataset(torch.ones(4, 2), torch.ones(4)), training_step=step)
@@ -196,3 +237,41 @@ def test_step_is_read_with_the_members_of_the_model_that_it_names():
     model = Model(2, 1)
     model.database = DATABASE
     assert not may_call_loss(make_task(lambda model, batch: model.database.execute("select 1")), model)
+
+
+def hinge(output, target):
+    return (1 - (2 * target - 1) * output.squeeze(1)).relu().mean()
+
+
+def printing_hinge(output, target):
+    print("loss of", len(target))
+    if not gs.is_trial():
+        print(end="", file=sys.stderr, flush=True)
+    return hinge(output, target)
+
+
+def printing_step(model, batch):
+    return printing_hinge(model(batch[0]), batch[1])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("in_tmp_path")
+@pytest.mark.parametrize(
+    ("silent", "printing"),
+    [
+        ({"loss": hinge}, {"loss": printing_hinge}),
+        ({"training_step": lambda model, batch: hinge(model(batch[0]), batch[1])}, {"training_step": printing_step}),
+    ],
+)
+def test_print_changes_no_metric_and_appears_only_in_real_calls(silent, printing, capsys):
+    x = torch.randn(86, 4, generator=torch.Generator().manual_seed(0))
+    y = (x[:, 0] > 0).float()
+    model = nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 1))
+    options = {"test": (x[80:], y[80:]), "nodes": 8, "steps": 3, "batch_size": 7, "processes": 1}
+    (expected,) = gs.train(model, (x[:80], y[:80]), **silent, **options).runs
+    (run,) = gs.train(model, (x[:80], y[:80]), **printing, **options).runs
+    assert run.history == expected.history
+    assert np.array_equal(run.parameters(), expected.parameters())
+    assert "loss" not in silent or "test_accuracy" in run.last
+    sizes = re.findall(r"loss of (\d+)", capsys.readouterr().out)
+    assert "loss" not in silent or (sizes.count("7"), set(sizes)) == (8 * 3, {"7", "10", "6"})

@@ -13,7 +13,6 @@ from gossipsim.experiments.builder.inspection import has_user_code
 from gossipsim.spec.config import RunSpec
 from gossipsim.spec.config.runs import SECTIONS
 from gossipsim.spec.given import find_object_paths
-from gossipsim.spec.introspection.bytecode import iter_instructions
 from gossipsim.spec.introspection.own_code import iter_class_paths
 from gossipsim.spec.introspection.python_code import (
     PURE_PACKAGES,
@@ -25,9 +24,7 @@ from gossipsim.spec.introspection.python_code import (
     read_code,
 )
 from gossipsim.spec.introspection.references import (
-    CONTAINERS,
     list_assigned_variables,
-    list_defaults,
     read_closure,
     read_globals,
 )
@@ -77,17 +74,7 @@ def _are_pure(parts: list[object], *, own_attributes: Collection[str] = (), copi
         return False
     code = read_code(parts)
     classes = [value for value in code.objects.values() if isinstance(value, type)]
-    return may_construct(classes) and not any(map(_may_change_alias, _iter_functions(code)))
-
-
-def _may_change_alias(function: FunctionType) -> bool:
-    """Whether an operator may change a lasting object, as in `row = TABLE[0]` and then `row += 1`."""
-    if not any(
-        step.opname == "BINARY_OP" and step.argrepr.endswith("=") for step in iter_instructions(function.__code__)
-    ):
-        return False
-    reached = [*read_globals(function).values(), *read_closure(function).values(), *list_defaults(function)]
-    return any(isinstance(value, (*CONTAINERS, Tensor, np.ndarray)) for value in reached)
+    return may_construct(classes)
 
 
 def has_fixed_objectives(run: RunSpec, task: FunctionTask) -> bool:

@@ -62,6 +62,12 @@ _CONSTRUCTORS = frozenset(
 )
 """Functions and methods whose results share no memory with their arguments. Others may return a view."""
 
+_VIEW_NAMES = frozenset(
+    {"view", "view_as", "reshape", "flatten", "ravel", "squeeze", "unsqueeze", "narrow", "select", "t", "transpose"}
+    | {"detach", "to", "cpu", "float", "double", "contiguous", "numpy", "from_numpy", "asarray", "as_tensor", "get"}
+)
+"""The usual functions and methods whose results may share their memory with an argument."""
+
 _CREATING_INSTRUCTIONS = frozenset({"BUILD_LIST", "LIST_EXTEND", "BUILD_MAP", "UNARY_NEGATIVE"})
 
 
@@ -149,6 +155,55 @@ class _NewObjects:
             name.opname.startswith("LOAD_") and str(name.argval) in _CONSTRUCTORS and call.opname.startswith("CALL")
             for name, call in pairwise(steps)
         )
+
+
+@lru_cache(maxsize=1024)
+def may_change_alias(code: CodeType, lasting_parameters: frozenset[str]) -> bool:
+    """Whether an operator such as `+=` applies to a local variable that may be another name of an outer object.
+
+    Args:
+        lasting_parameters: The parameters that may get such an object.
+
+    >>> def count():
+    ...     row = TABLE[0]
+    ...     row += 1
+    >>> may_change_alias(count.__code__, frozenset())
+    True
+    """
+    aliases = set(lasting_parameters)
+    for block in walk_code(code):
+        steps = [step for step in dis.get_instructions(block) if step.opname != "EXTENDED_ARG"]
+        chains = group_by(steps, _get_start)
+        has_branches = any(step.is_jump_target for step in steps)
+        value = steps[0]  # the instruction that has computed what is stored next
+        for step in steps:
+            if step.opname.startswith(("STORE_FAST", "STORE_DEREF")):
+                names = set(step.argval) if step.opname == "STORE_FAST_STORE_FAST" else {_get_first_name(step)}
+                chain = [other for other in chains[_get_start(value)] if other.offset <= value.offset]
+                if value.opname == "BINARY_OP" and value.argrepr.endswith("="):
+                    if not aliases.isdisjoint(names):
+                        return True
+                elif _may_be_view(chain, aliases, code):
+                    aliases |= names
+                elif block is code and not has_branches:
+                    aliases -= names  # without branches, the last assignment counts
+            elif not step.opname.startswith("UNPACK_"):
+                value = step
+    return False
+
+
+def _may_be_view(chain: Sequence[dis.Instruction], aliases: set[str], code: CodeType) -> bool:
+    """Whether an expression such as `self.table[0].view(-1)` is an outer object or an alias, or a part of one."""
+    first, last = chain[0], chain[-1]
+    if last.opname.startswith("CALL"):
+        attributes = [step.argval for step in chain if step.opname == "LOAD_ATTR"]
+        if not attributes or attributes[-1] not in _VIEW_NAMES:
+            return False
+    elif not (last.opname.startswith("LOAD_") or last.opname == "FOR_ITER" or _is_subscript(last)):
+        return False
+    if first.opname.startswith(("LOAD_FAST", "LOAD_DEREF")):
+        return _get_first_name(first) in aliases or first.argval in code.co_freevars
+    return first.opname == "LOAD_GLOBAL"
 
 
 def _is_subscript(instruction: dis.Instruction) -> bool:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import builtins
 import gc
+import io
 import sys
 import weakref
 from collections import ChainMap, UserDict, UserList, deque
@@ -38,10 +39,18 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from gossipsim.spec.introspection.bytecode import Action, Operation, list_dotted_reads, list_operations, passes_keyword
+from gossipsim.spec.introspection.bytecode import (
+    Action,
+    Operation,
+    list_dotted_reads,
+    list_operations,
+    may_change_alias,
+    passes_keyword,
+)
 from gossipsim.spec.introspection.references import CONTAINERS, list_call_parts, list_defaults, read_closure
 from gossipsim.spec.introspection.traceable import TRACEABLE_BUILTINS, check_forward
 from gossipsim.utils.attributes import get_attributes
+from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.torch_private import get_buffer_slots, get_forward_hooks
 from gossipsim.utils.trials import is_trial
 from gossipsim.utils.user_code import is_user_file
@@ -91,6 +100,8 @@ MUTATING_METHODS = frozenset(
 
 ARRAY_WRITERS = frozenset({"fill", "put", "copyto", "putmask", "place", "at"})
 """Functions and methods of numpy that change an array, like the keyword `out`."""
+
+_FILE_METHODS = frozenset({"write", "writelines", "close", "seek", "truncate", "buffer", "fileno"})
 
 IGNORED_ATTRIBUTES = frozenset({"_replica", "_initial_norm"})
 """Attributes that this package gives to models, and that no forward pass reads."""
@@ -158,14 +169,15 @@ class CodeReport:
         return None
 
 
-def read_code(roots: Iterable[object], buffers: Iterable[str] = ()) -> CodeReport:
+def read_code(roots: Iterable[object], buffers: Iterable[str] = (), *, may_print: bool = False) -> CodeReport:
     """The report on some modules, functions or other callables.
 
     Args:
         buffers: Names of attributes that may change, because engines keep track of them.
+        may_print: Whether `print` counts as free of effects.
     """
     roots = list(roots)
-    report = _CodeReader(buffers).read(roots)
+    report = _CodeReader(buffers, may_print=may_print).read(roots)
     for model in roots:
         if isinstance(model, nn.Module):
             for obstacle in map(check_forward, model.modules()):
@@ -173,7 +185,9 @@ def read_code(roots: Iterable[object], buffers: Iterable[str] = ()) -> CodeRepor
     return report
 
 
-def may_call(*functions: object, own_attributes: Collection[str] = (), copied: Iterable[nn.Module] = ()) -> bool:
+def may_call(
+    *functions: object, own_attributes: Collection[str] = (), copied: Iterable[nn.Module] = (), may_print: bool = False
+) -> bool:
     """Whether a check may call these losses, steps, metrics, objectives or oracles: their code shows no effects.
 
     An object stands for its call. Pass its other methods one by one. None is ignored.
@@ -181,14 +195,15 @@ def may_call(*functions: object, own_attributes: Collection[str] = (), copied: I
     Args:
         own_attributes: Names of attributes that the code may assign to.
         copied: Modules of which only copies run, so BatchNorm may update its statistics.
+        may_print: Whether the check uses :func:`~gossipsim.utils.trials.call_muted`.
 
     >>> may_call(torch.nn.functional.mse_loss), may_call(torch.save), may_call(print)
     (True, False, False)
     """
-    code = _CodeReader(own_attributes).read(functions, stops_at_effect=True)
+    code = _CodeReader(own_attributes, may_print=may_print).read(functions, stops_at_effect=True)
     modules = [value for value in code.objects.values() if isinstance(value, nn.Module)]
     if hooks := [hook for module in modules for hook in get_forward_hooks(module)]:
-        code = _CodeReader(own_attributes).read([*functions, *hooks], stops_at_effect=True)
+        code = _CodeReader(own_attributes, may_print=may_print).read([*functions, *hooks], stops_at_effect=True)
     if code.state or code.unknown or code.autograd_function:  # the code of an autograd function is not read
         return False
     if any(map(_updates_statistics, set(modules).difference(copied))):
@@ -259,7 +274,10 @@ class _CodeReader:
     judge what the code does, and the `_record` methods write the findings into the report.
     """
 
-    def __init__(self, buffers: Iterable[str]) -> None:
+    def __init__(self, buffers: Iterable[str], *, may_print: bool = False) -> None:
+        self._may_print = may_print
+        self._has_output = False
+        self._roots: set[int] = set()
         self._report = CodeReport()
         self._buffers = set(buffers)
         self._names = set(IMPLICIT_METHODS)
@@ -273,6 +291,7 @@ class _CodeReader:
         """With `stops_at_effect`, the report is complete only for pure code. A whole library takes a second to read."""
         objects = self._report.objects
         pending = deque(roots)
+        self._roots = set(map(id, pending))
         while pending:
             if stops_at_effect and (self._report.state or self._report.unknown):
                 return self._report
@@ -283,6 +302,8 @@ class _CodeReader:
             if not pending:
                 pending.extend(self._read_attributes())
         self._check_mutations()
+        if self._has_output and not self._report.custom_names.isdisjoint(_FILE_METHODS):
+            self._record_unknown("uses a file")
         return self._report
 
     def _visit_value(self, value: object) -> Iterable[object]:
@@ -298,7 +319,9 @@ class _CodeReader:
             return parts
         if isinstance(value, weakref.ref):  # recurrent layers refer to their weights in this way
             return [value()]
-        if isinstance(value, Iterator | torch.Generator):
+        if self._may_print and _is_output(value):  # for `print(..., file=log)`; its own methods have effects
+            self._has_output = True
+        elif isinstance(value, Iterator | torch.Generator):
             self._record_state(f"advances a {type(value).__name__} object")
         elif isinstance(value, type) and issubclass(value, torch.autograd.Function):
             self._report.autograd_function = value.__name__
@@ -361,7 +384,7 @@ class _CodeReader:
     def _visit_function(self, function: FunctionType) -> Iterator[object]:
         package = get_package(function)
         yield getattr(function, "__wrapped__", None)
-        if function is is_trial:  # it guards effects, which a trace would miss
+        if function is is_trial and not self._may_print:  # it guards effects, which a trace would miss
             self._record_unknown("calls is_trial")
         elif package == "gossipsim":  # our code is pure, but it calls methods and functions of the user
             self._names.update(function.__code__.co_names)
@@ -374,11 +397,19 @@ class _CodeReader:
             yield from list_defaults(function)
             if passes_keyword(function.__code__, "out"):
                 self._mutations.append(_Mutation("out", function, on_local=True))
+            if may_change_alias(function.__code__, self._list_lasting_parameters(function)):
+                self._mutations.append(_Mutation("__iadd__", function, on_local=True))
             for operation in list_operations(function.__code__):
                 if operation.action is Action.READ_VARIABLE:
                     yield self._read_variable(function, operation.name)
                 else:
                     self._check_operation(function, operation)
+
+    def _list_lasting_parameters(self, function: FunctionType) -> frozenset[str]:
+        """A batch does not last, unlike the object of a method, a default, or what a helper gets."""
+        is_entry = function.__name__ in ("forward", "__call__") or id(function) in self._roots
+        parameters = get_signature(function, follow_wrapped=False).parameters.values()
+        return frozenset(p.name for p in parameters if not is_entry or p.name == "self" or p.default is not p.empty)
 
     def _read_variable(self, function: FunctionType, name: str) -> object:
         """The value of a global or enclosing variable."""
@@ -386,6 +417,8 @@ class _CodeReader:
             value = self._watch_variable(name, lambda: read_closure(function).get(name))
         else:
             value = self._watch_variable(name, partial(function.__globals__.get, name, vars(builtins).get(name)))
+        if self._may_print and name == "print" and value is builtins.print and name not in function.__globals__:
+            return None
         if value is sys.modules["gossipsim"]:
             return self._read_exports(function, name)
         if isinstance(value, FunctionType) and value.__module__ == "torch.utils.checkpoint":
@@ -400,6 +433,8 @@ class _CodeReader:
         The package itself would lead, through its lazy imports, to every module in the process. That takes seconds.
         """
         paths = [path[1:] for path in list_dotted_reads(function.__code__) if path[0] == alias] or [()]
+        if self._may_print:  # the user's guard of a print
+            paths = [path for path in paths if path != ("is_trial",)]
         for path in paths:
             self._record_unknown(f"uses {'.'.join(('gossipsim', *path))}")  # it may be a call that trains and writes
         return tuple(export for path in paths for export in _list_exports(path))
@@ -479,6 +514,12 @@ class _CodeReader:
             self._report.checkpoints = True
         else:
             self._record_unknown("may use activation checkpointing")
+
+
+def _is_output(value: object) -> bool:
+    if value is sys.stdout or value is sys.stderr:
+        return True
+    return isinstance(value, io.TextIOBase) and not value.closed and not value.readable()
 
 
 def _list_exports(path: tuple[str, ...]) -> list[object]:
