@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import re
+import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -141,6 +142,25 @@ class CurrentDevice:
 
     def __exit__(self, *_: object) -> None:
         driver.current = self._before
+
+
+class Event:
+    """`torch.cuda.Event`. The pretended GPU is never behind the host."""
+
+    def __init__(self, enable_timing: bool = False) -> None:
+        self._time = 0.0
+
+    def record(self, stream: Any = None) -> None:
+        self._time = time.perf_counter()
+
+    def query(self) -> bool:
+        return True
+
+    def synchronize(self) -> None:
+        driver.waits.append("synchronize")
+
+    def elapsed_time(self, end: Event) -> float:
+        return 1000 * (end._time - self._time)
 
 
 def _whole(device: Any) -> torch.device:
@@ -543,6 +563,7 @@ def gpus(count: int, memory: int = 8 << 30) -> Iterator[Driver]:
         for name in _DRIVER_FUNCTIONS:
             patch.setattr(torch.cuda, name, getattr(driver, name))
         patch.setattr(torch.cuda, "device", CurrentDevice)
+        patch.setattr(torch.cuda, "Event", Event)
         patch.setattr(torch.nn.RNNBase, "flatten_parameters", _flatten_as_cudnn)
         patch.setattr(torch.cuda, "mem_get_info", lambda device=None: (memory, memory))
         patch.setattr(torch.cuda, "device_count", lambda: count)

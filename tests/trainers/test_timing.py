@@ -70,7 +70,7 @@ def test_traffic_adds_ranks_and_resumed_bytes_but_not_earlier_runs():
 @pytest.mark.parametrize(("rounds", "total", "notes"), [(9, 99, 0), (10, 99, 1), (9, 20, 1)])
 def test_timer_leaves_out_the_start_and_pauses_and_advises_after_ten_rounds(monkeypatch, rounds, total, notes):
     times = iter([100, 102, 105, 155, 159, 160, 170, 171])
-    monkeypatch.setattr(timing, "read_synced_clock", lambda _: next(times))
+    monkeypatch.setattr(timing, "perf_counter", lambda: next(times))
     nodes = SimpleNamespace(
         step=0, engine_choice="fast", world=World(1), step_clock=SimpleNamespace(step=20, total=total)
     )
