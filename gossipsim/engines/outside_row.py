@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import itertools
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from gossipsim.engines.model_state import PREFIX, write_state
-from gossipsim.utils.torch_private import get_storage_address
+from gossipsim.utils.torch_private import copy_all, get_storage_address
 
 _PLAIN_TENSOR_TYPES = (Tensor, nn.Parameter)
+
+_MAX_JOINED_NUMBERS = 4096
+"""On a GPU, tensors up to this size are concatenated for a comparison. Each launch costs more than copying one."""
 
 
 @torch.no_grad()
@@ -20,6 +25,7 @@ def restore_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None])
     if state := {name: value for name, value in values.items() if name.startswith(PREFIX)}:
         write_state(model, state)
     _untie_buffers(model, values)
+    gpu_copies: defaultdict[torch.dtype, tuple[list[Tensor], list[Tensor]]] = defaultdict(lambda: ([], []))
     for name, value in values.items():
         if name in state:
             continue
@@ -34,8 +40,14 @@ def restore_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None])
             setattr(module, attribute, value.clone())
         elif isinstance(current, nn.Parameter) and have_same_values(current, value):
             continue  # the nodes share a frozen parameter until one of them writes to it
+        elif current.is_cuda and value.is_cuda and type(current) is type(value) is Tensor:
+            targets, sources = gpu_copies[current.dtype]
+            targets.append(make_writable(current))
+            sources.append(value)
         else:
             make_writable(current).copy_(value)
+    for targets, sources in gpu_copies.values():
+        copy_all(targets, sources)
 
 
 def find_tied_buffers(model: nn.Module) -> dict[str, str]:
@@ -74,21 +86,45 @@ def have_same_values(a: Tensor, b: Tensor) -> bool:
     return _share_memory(a, b) or torch.equal(a, b.to(a.device))
 
 
-def find_unequal(values: Mapping[str, Tensor], others: Iterable[Mapping[str, Tensor]]) -> set[str]:
+def find_unequal[Name](values: Mapping[Name, Tensor], others: Iterable[Mapping[Name, Tensor]]) -> set[Name]:
     """The names of the tensors whose values differ in any of `others`. Synchronizes with a GPU at most once."""
-    unequal: set[str] = set()
+    unequal: set[Name] = set()
     on_gpu = []
     for other in others:
         for name in values.keys() & other.keys() - unequal:
             a, b = values[name], other[name]
-            if a.is_cuda and a.shape == b.shape and not _share_memory(a, b):
-                on_gpu.append((name, a.ne(b.to(a.device)).any()))
-            elif not have_same_values(a, b):
+            if not a.is_cuda:
+                if not have_same_values(a, b):
+                    unequal.add(name)
+            elif a.shape != b.shape:
                 unequal.add(name)
-    if on_gpu:
-        names, flags = zip(*on_gpu, strict=True)
-        unequal.update(itertools.compress(names, torch.stack(flags).tolist()))
-    return unequal
+            elif a is not b and a.numel():
+                on_gpu.append((name, a, b))
+    return unequal | _compare_on_gpu(on_gpu)
+
+
+def _compare_on_gpu[Name](pairs: Iterable[tuple[Name, Tensor, Tensor]]) -> set[Name]:
+    """The names of the pairs that differ. Small tensors of one type share their kernels."""
+    names = []
+    sizes = []
+    differences = []
+    small = defaultdict(list)
+    for name, a, b in pairs:
+        if a.numel() <= _MAX_JOINED_NUMBERS:
+            small[a.dtype, b.dtype].append((name, a.flatten(), b.to(a.device).flatten()))
+        elif not _share_memory(a, b):
+            names.append(name)
+            sizes.append(1)
+            differences.append(a.ne(b.to(a.device)).any().view(1))
+    for group in small.values():
+        group_names, firsts, seconds = zip(*group, strict=True)
+        names += group_names
+        sizes += [values.numel() for values in firsts]
+        differences.append(torch.cat(firsts).ne(torch.cat(seconds)))
+    if not names:
+        return set()
+    starts = np.cumsum([0, *sizes[:-1]])
+    return set(itertools.compress(names, np.logical_or.reduceat(torch.cat(differences).cpu().numpy(), starts)))
 
 
 def _share_memory(a: Tensor, b: Tensor) -> bool:

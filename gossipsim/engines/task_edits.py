@@ -3,6 +3,7 @@
     closed forms and criteria   copy the loss and the regularizer, for the engines "closed" and "fast"
     the engine "functions"      copies the call of a node's function
     stacked metrics             copy the loss and the metrics, for evaluations
+    GPU metrics                 copy the metrics, without waiting for their values
     gradient accumulation       assumes that the loss is a mean over samples
     derived metrics             replace those of a language model on large sets
 

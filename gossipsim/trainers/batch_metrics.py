@@ -11,6 +11,7 @@ import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -37,6 +38,7 @@ from gossipsim.trainers.metrics import (
     make_diverged_part,
 )
 from gossipsim.trainers.outputs import list_tensors
+from gossipsim.utils.readback import Unread
 from gossipsim.utils.streams import save_generators, seeded
 from gossipsim.world.process_group import hide_process_group
 
@@ -68,7 +70,7 @@ class BatchMetrics(SetMetrics):
     def find_chunk_sizes(self, data: Split) -> tuple[int, int]:
         return len(data), len(data)
 
-    def _measure_set(self, data: Split) -> MetricValues:
+    def _measure_set(self, data: Split) -> Unread[MetricValues]:
         batches = self._batches.split(data.inputs)
         return self._combine(self._measure_batch(number, index, [lambda: None])[0] for number, index in batches)
 
@@ -82,7 +84,7 @@ class BatchMetrics(SetMetrics):
             self._output_bytes = sum(tensor.nbytes for tensor in tensors) // len(index)
         return max(1, MAX_OUTPUT_BYTES // max(1, self._output_bytes * len(data)))
 
-    def _measure_together(self, data: Split, loaders: Sequence[LoadModel]) -> list[MetricValues]:
+    def _measure_together(self, data: Split, loaders: Sequence[LoadModel]) -> list[Unread[MetricValues]]:
         by_batch = [self._measure_batch(number, index, loaders) for number, index in self._batches.split(data.inputs)]
         measured = []
         for load_model, results in zip(loaders, zip(*by_batch, strict=True), strict=True):
@@ -117,11 +119,11 @@ class BatchMetrics(SetMetrics):
                 results.append(_BatchResult(metrics, prediction))
         return results
 
-    def _combine(self, results: Iterable[_BatchResult]) -> MetricValues:
+    def _combine(self, results: Iterable[_BatchResult]) -> Unread[MetricValues]:
         """The metrics of a set. Each output is freed once it is measured."""
         task = self._task
         if not task.predicts:
-            return average_parts([result.metrics for result in results])
+            return partial(average_parts, [result.metrics for result in results])
         parts: list[PartMetrics] = []
 
         def take_prediction(result: _BatchResult) -> Any:
@@ -133,8 +135,8 @@ class BatchMetrics(SetMetrics):
             pairs = self._find_forms(pairs)
         if task.needs_whole_sets or not task.label_use.per_token:  # the logits of all tokens would not fit into memory
             pairs = _join_batches(pairs)
-        metrics = self._metrics(pairs)
-        return self._average(parts) | metrics
+        read_metrics = self._metrics(pairs, is_whole=False)
+        return lambda: self._average(parts) | read_metrics()
 
     def _find_forms(self, pairs: Iterator[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
         """The predictions, as logits if no metric takes the whole output. Only logits can be joined to a whole set."""

@@ -16,7 +16,7 @@ from gossipsim.engines.outside_row import find_tied_buffers, find_unequal
 from gossipsim.mixing.averaging import average_masked
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
-from gossipsim.nodes.buffers import join_buffers, list_buffer_slots, view_as_real
+from gossipsim.nodes.buffers import list_buffer_slots, view_as_real
 from gossipsim.trainers.node_arrays import NODE_PREFIX, Form, describe_form
 from gossipsim.world import World
 
@@ -170,9 +170,14 @@ def fill_with_mean(
     if not any(sizes):
         return
     rows = torch.zeros(len(hosted), sum(sizes), dtype=torch.float64, device=world.device)
-    for node, row, buffers in zip(world.hosted, rows, hosted, strict=True):
-        if mask is None or mask[node]:
-            row.copy_(join_buffers([_view_exactly(buffers[name].to(target)) for name, target in targets.items()]))
+    positions = [k for k, node in enumerate(world.hosted) if mask is None or mask[node]]
+    if positions:
+        averaged = rows if len(positions) == len(rows) else rows.new_empty(len(positions), sum(sizes))
+        for (name, target), columns in zip(targets.items(), torch.split(averaged, sizes, dim=1), strict=True):
+            stacked = torch.stack([hosted[k][name].to(target) for k in positions]).detach()
+            columns.copy_(_view_exactly(stacked).reshape(columns.shape))
+        if averaged is not rows:
+            rows[torch.tensor(positions, device="cpu").to(rows.device, non_blocking=True)] = averaged
 
     first = _share_row(world, rows, 0 if mask is None else int(mask.argmax()))
     # Equal entries have the difference 0, so their mean is exact. Infinite ones need no such help: inf - inf is NaN.

@@ -90,7 +90,9 @@ class Evaluator:
         self._never_logged: list[str] = []
         self._undefined: list[str] = []
 
-    def _build_measures(self, objects: Mapping[str, Any], train: Split) -> tuple[SetMetrics, Callable[..., float]]:
+    def _build_measures(
+        self, objects: Mapping[str, Any], train: Split
+    ) -> tuple[SetMetrics, Callable[..., float | torch.Tensor]]:
         """The metrics of a held-out set, and the objective on a shard."""
         model = self.reported.model
         problem = Problem(self.task)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import torch
@@ -17,6 +18,7 @@ from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.evaluation_plan import draw_subset, select_evaluated_nodes
 from gossipsim.trainers.metrics import LoadModel, MetricValues, SetMetrics, all_gather_json
 from gossipsim.trainers.reported_model import ReportedModel
+from gossipsim.utils.readback import Unread
 
 LocalMetrics = dict[str, list[float | None]]
 """Metrics of nodes' own models by name, a number for each of the N nodes; None if a node has none."""
@@ -33,6 +35,26 @@ def _get_metric(metrics: MetricValues, name: str) -> float | None:
     owner, split, _ = name.split("_", 2)
     loss = metrics.get(f"{owner}_{split}_loss")
     return math.nan if loss is not None and math.isnan(loss) else None
+
+
+def _find_repeated_models(
+    rows: Sequence[int],
+    X: torch.Tensor,
+    buffers: Sequence[Mapping[str, torch.Tensor]],
+    attributes: Sequence[Mapping[str, float]],
+) -> set[int]:
+    """Those of `rows` whose model equals the one before it. It waits for a GPU at most twice."""
+    first_entries = X[:, :1].tolist()  # they tell most rows apart
+    candidates = set()
+    values = {}
+    previous_values = {}
+    for previous, k in itertools.pairwise(rows):
+        may_be_equal = first_entries[k] == first_entries[previous] and attributes[k] == attributes[previous]
+        if may_be_equal and buffers[k].keys() == buffers[previous].keys():
+            candidates.add(k)
+            values |= {(k, name): value for name, value in {"": X[k], **buffers[k]}.items()}
+            previous_values |= {(k, name): value for name, value in {"": X[previous], **buffers[previous]}.items()}
+    return candidates - {k for k, _ in find_unequal(values, [previous_values])}
 
 
 class HeldOutSets:
@@ -143,7 +165,6 @@ class HeldOutSets:
         """The metrics of each hosted node. Neighbors with equal models share their `local_` metrics."""
         X, attributes = self._nodes.X, read_hosted_attributes(self._nodes)
         buffers = [{}] * len(X) if self._model.has_no_buffers else self._nodes.engine.buffers()
-        first_entries = X[:, :1].tolist()  # they tell most rows apart, with one wait for a GPU
 
         def load_model(k: int) -> None:
             self._model.move_to(X[k])
@@ -151,32 +172,28 @@ class HeldOutSets:
                 self._model.load_buffers(buffers[k])
             restore_attributes(self._model.module, attributes[k])
 
-        def are_equal(k: int, other: int) -> bool:
-            if first_entries[k] != first_entries[other] or attributes[k] != attributes[other]:
-                return False
-            has_same_row = buffers[k].keys() == buffers[other].keys() and torch.equal(X[k], X[other])
-            return has_same_row and not find_unequal(buffers[k], [buffers[other]])
-
         distinct: list[int] = []
         positions = {}
         hosted = self._nodes.ids
         evaluated_rows = [node - hosted.start for node in self.evaluated_ids if node in hosted]
+        repeated = _find_repeated_models(evaluated_rows, X, buffers, attributes)
         for k in evaluated_rows:
-            if not (distinct and are_equal(k, distinct[-1])):
+            if k not in repeated:
                 distinct.append(k)
             positions[k] = len(distinct) - 1
         measured = self._measure_held_out(distinct, load_model, state) if distinct else []
         hosted_metrics = [measured[positions[k]] if k in positions else {} for k in range(len(X))]
-        for k, test_set in self._node_test_sets.items():
-            hosted_metrics[k] = hosted_metrics[k] | _add_prefix("own_test", self._measure_node(k, test_set, load_model))
+        on_own_sets = {k: self._measure_node(k, data, load_model) for k, data in self._node_test_sets.items()}
+        for k, read in on_own_sets.items():
+            hosted_metrics[k] = hosted_metrics[k] | _add_prefix("own_test", read())
         return hosted_metrics
 
-    def _measure_node(self, k: int, data: Split, load_model: Callable[[int], None]) -> MetricValues:
+    def _measure_node(self, k: int, data: Split, load_model: Callable[[int], None]) -> Unread[MetricValues]:
         """The metrics of one hosted node. On few samples, loading its model would cost more than running it."""
         if (stacked := self._metrics.measure_stacked(self._nodes.X[k : k + 1], data)) is not None:
-            return {name: value for name, (value,) in stacked.items()}
+            return lambda: {name: value for name, (value,) in stacked.items()}
         load_model(k)
-        return self._metrics.measure_locally(data)
+        return self._metrics.begin_measuring(data)
 
     def _measure_held_out(
         self, rows: list[int], load_model: Callable[[int], None], state: ConsensusState | None
@@ -193,9 +210,10 @@ class HeldOutSets:
             mean = state.model
             loaders.append(partial(self._reported.model_at, mean))
         measured: list[MetricValues] = [{} for _ in loaders]
-        for split, data in self.sets.items():
-            for metrics, of_split in zip(measured, self._metrics.measure_models(data, loaders), strict=True):
-                metrics.update(_add_prefix(split, of_split))
+        unread = {split: self._metrics.measure_models(data, loaders) for split, data in self.sets.items()}
+        for split, by_model in unread.items():
+            for metrics, read in zip(measured, by_model, strict=True):
+                metrics.update(_add_prefix(split, read()))
         if mean is not None:
             self._measured_mean = mean, measured.pop()
         return [_add_prefix("local", metrics) for metrics in measured]

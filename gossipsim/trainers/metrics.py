@@ -7,6 +7,8 @@
 A recall, an F1 score or a class-weighted loss of a set is not the mean over its parts. Such metrics are computed from
 the outputs for the whole set, which are kept as long as they need at most MAX_OUTPUT_BYTES. Larger sets are
 measured in parts, which are combined as :mod:`gossipsim.tasks.reductions` says. Metric objects see all parts.
+
+On a GPU, the passes of all models are launched before the first result is read, so the host waits once.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.buffers import list_buffer_slots
 from gossipsim.tasks.classification import is_cross_entropy
+from gossipsim.tasks.gpu_metrics import select_gpu_metrics
 from gossipsim.tasks.metrics import update_metric
 from gossipsim.tasks.purity import list_loss_code
 from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction, evaluate_loss, get_reductions
@@ -43,6 +46,7 @@ from gossipsim.trainers.buffers import combine_buffers, find_partial_ties, read_
 from gossipsim.trainers.outputs import gather_outputs, join_outputs, list_tensors, replace_tensors
 from gossipsim.utils.freed_memory import release_freed_memory
 from gossipsim.utils.progress import note_progress
+from gossipsim.utils.readback import Readback, Unread, keep_number, read_numbers
 from gossipsim.utils.sharing import copy_on_write
 from gossipsim.utils.streams import NonTorchRngs, generator, stream_key
 from gossipsim.utils.trials import trial_mode
@@ -110,6 +114,10 @@ class SetMetrics:
         self.measured_in_parts = False
         self.has_edited_metrics = find_edited_metrics(task) is not None
         self._has_edited_loss = find_edited_loss(task) is not None
+        self._readback = Readback()
+        self._compute_metrics: Callable[[Any, torch.Tensor], dict[str, Any]] = Problem(task).compute_metrics
+        if model.on_gpu and not self.has_edited_metrics:
+            self._compute_metrics = select_gpu_metrics(task)
         config = model.nodes.config
         self._must_be_cross_entropy = config.loss is not None and not config.may_try_loss  # no check could test it
 
@@ -132,20 +140,25 @@ class SetMetrics:
 
     def measure_locally(self, data: Split) -> MetricValues:
         """The metrics of a model that only this process has."""
-        return self._model.attempt(partial(self._measure_set, data), make_diverged_part().values)
+        return self.begin_measuring(data)()
 
-    def _measure_set(self, data: Split) -> MetricValues:
+    def begin_measuring(self, data: Split) -> Unread[MetricValues]:
+        """:meth:`measure_locally` without its wait for a GPU. The evaluation model may change before that."""
+        return self._model.attempt(partial(self._measure_set, data), lambda: make_diverged_part().values)
+
+    def _measure_set(self, data: Split) -> Unread[MetricValues]:
         chunk, part_size = self.find_chunk_sizes(data)
         parts = list(split_range(len(data), part_size))
         self.measured_in_parts |= len(parts) > 1
-        return self._metrics((self._forward_part(data, part, chunk), data.take_labels(part)) for part in parts)
+        pairs = ((self._forward_part(data, part, chunk), data.take_labels(part)) for part in parts)
+        return self._metrics(pairs, is_whole=len(parts) == 1)
 
-    def measure_models(self, data: Split, loaders: Sequence[LoadModel]) -> list[MetricValues]:
-        """:meth:`measure_locally` for several models. A batch that must be read serves as many of them as possible."""
+    def measure_models(self, data: Split, loaders: Sequence[LoadModel]) -> list[Unread[MetricValues]]:
+        """:meth:`begin_measuring` for several models. A batch that must be read serves as many of them as possible."""
         count = self.count_models_per_pass(data) if len(loaders) > 1 else 1
         measured = []
         for group in split_range(len(loaders), count):
-            together: list[MetricValues] = []
+            together: list[Unread[MetricValues]] = []
             if len(loaders[group]) > 1:
                 together = self._model.attempt(partial(self._measure_together, data, loaders[group]), [])
             if together:
@@ -154,14 +167,14 @@ class SetMetrics:
             with self._model.borrow_rngs():
                 for load_model in loaders[group]:
                     load_model()
-                    measured.append(self.measure_locally(data))
+                    measured.append(self.begin_measuring(data))
         return measured
 
     def count_models_per_pass(self, data: Split) -> int:
         """The number of models whose outputs for a set can be kept. 1 if reading the set costs nothing."""
         return max(1, self.find_chunk_sizes(data)[1] // len(data)) if is_read_on_demand(data.inputs) else 1
 
-    def _measure_together(self, data: Split, loaders: Sequence[LoadModel]) -> list[MetricValues]:
+    def _measure_together(self, data: Split, loaders: Sequence[LoadModel]) -> list[Unread[MetricValues]]:
         batches = list(split_range(len(data), self.find_chunk_sizes(data)[0]))
         outputs: list[list[Any]] = [[] for _ in loaders]
         for number, batch in enumerate(batches):
@@ -174,7 +187,7 @@ class SetMetrics:
         measured = []
         for load_model, own in zip(loaders, outputs, strict=True):
             load_model()  # the loss and the metrics may refer to it
-            measured.append(self._metrics([(join_outputs(own, sizes), targets)]))
+            measured.append(self._metrics([(join_outputs(own, sizes), targets)], is_whole=True))
         return measured
 
     def measure_stacked(self, rows: torch.Tensor, data: Split) -> dict[str, list[float]] | None:
@@ -211,7 +224,7 @@ class SetMetrics:
         local_parts = [parts[i] for i in self._world.share(len(parts))]
 
         def measure(part: slice) -> PartMetrics:
-            return self._measure_part(self._forward_part(data, part, chunk), data.take_labels(part))
+            return self._measure_part(self._forward_part(data, part, chunk), data.take_labels(part), is_whole=False)()
 
         measured = [self._model.attempt(partial(measure, part), make_diverged_part()) for part in local_parts]
         return self._average([PartMetrics(*part) for part in all_gather_json(self._world, measured)])
@@ -231,7 +244,9 @@ class SetMetrics:
         if not outputs:
             return []
         joined = join_outputs(outputs, [part.stop - part.start for _, part in batches])
-        return [self._model.attempt(partial(self._metrics, [(joined, data.take_labels(slice(None)))]), diverged)]
+        targets = data.take_labels(slice(None))
+        read = self._model.attempt(partial(self._metrics, [(joined, targets)], is_whole=True), lambda: diverged)
+        return [read()]
 
     def _forward_part(self, data: Split, part: slice, chunk: int) -> Any:
         """The output for a part of a set."""
@@ -243,20 +258,21 @@ class SetMetrics:
     def _forward_batch(self, inputs: torch.Tensor, batch: int) -> Any:
         return self._model(inputs, batch)
 
-    def _metrics(self, parts: Iterable[tuple[Any, torch.Tensor]]) -> MetricValues:
-        """The metrics of a set, from the (output, targets) of its parts."""
+    def _metrics(self, parts: Iterable[tuple[Any, torch.Tensor]], *, is_whole: bool) -> Unread[MetricValues]:
+        """The metrics of a set, from the (output, targets) of its parts. `is_whole`: it is known to have only one."""
         measured, finite = [], True
         with hide_process_group(), self._model.drawing(METRIC_OBJECT_STREAM):
             for metric in self._objects.values():
                 metric.reset()
             for output, targets in parts:
-                measured.append(self._measure_part(output, targets))
+                measured.append(self._measure_part(output, targets, is_whole=is_whole))
                 finite = finite and (not self._objects or is_finite(output))
                 for metric in self._objects.values():
                     update_metric(metric, output, targets)
                 del output  # before the next part is computed
             computed = {name: metric.compute() for name, metric in self._objects.items()}
-        return self._average(measured) | nan_to_none(computed, lambda: finite)
+        of_objects = nan_to_none(computed, lambda: finite)
+        return self._readback.defer(lambda: self._average([read() for read in measured]) | of_objects)
 
     def _average(self, parts: Sequence[PartMetrics]) -> MetricValues:
         """The means over the parts of a set. A perplexity follows from the mean loss instead."""
@@ -267,16 +283,22 @@ class SetMetrics:
         return means | {name: value for name, value in derived.items() if replaces_means or name not in means}
 
     @torch.no_grad()
-    def _measure_part(self, output: Any, targets: torch.Tensor) -> PartMetrics:
+    def _measure_part(self, output: Any, targets: torch.Tensor, *, is_whole: bool) -> Unread[PartMetrics]:
         """The loss and the results of `metrics_fn`."""
         with hide_process_group(), self._model.drawing(LOSS_STREAM):
             values = self._compute_values(output, targets)
         samples = self._count_samples(targets)
-        counts = {name: self._reductions[name].count(targets, samples) for name in values.keys() & self._reductions}
-        return PartMetrics(samples, nan_to_none(values, lambda: is_finite(output)), counts)
+        weighted = () if is_whole else values.keys() & self._reductions  # counting the labels waits for a GPU
+        counts = {name: self._reductions[name].count(targets, samples) for name in weighted}
+        evidence = output
+        if self._model.on_gpu:
+            values = {name: self._readback.begin(value) for name, value in values.items()}
+            evidence = list(map(self._readback.begin, _list_magnitudes(output)))  # the output itself is freed
+        is_sound = partial(is_finite, evidence)
+        return self._readback.defer(lambda: PartMetrics(samples, nan_to_none(values, is_sound), counts))
 
     def _compute_values(self, output: Any, targets: torch.Tensor) -> dict[str, Any]:
-        return {"loss": self.compute_loss(output, targets)} | Problem(self._task).compute_metrics(output, targets)
+        return {"loss": self.compute_loss(output, targets)} | self._compute_metrics(output, targets)
 
     def compute_loss(self, output: Any, targets: torch.Tensor) -> torch.Tensor:
         """The loss of the task.
@@ -294,6 +316,12 @@ class SetMetrics:
     def _count_samples(self, targets: Any) -> int:
         """The weight of a part in the mean over a set, for metrics without a count of their own."""
         return len(targets)
+
+
+def _list_magnitudes(output: object) -> list[torch.Tensor]:
+    """The largest absolute value in each tensor of an output that can have NaN or infinities."""
+    tensors = [tensor for tensor in list_tensors(output) if tensor.is_floating_point() or tensor.is_complex()]
+    return [torch.linalg.vector_norm(tensor.to_dense(), math.inf) for tensor in tensors if tensor.numel()]
 
 
 def _choose_batch_size(activation_bytes: int) -> int:
@@ -318,10 +346,10 @@ class LocalObjective:
         self._model, self._task, self._train, self._metrics = model, task, train, metrics
         self._regularizer = Problem(task).regularizer
 
-    def __call__(self, shard: torch.Tensor, out: torch.Tensor | None = None) -> float:
-        """f_i on one shard. Adds its gradient to the row `out`."""
-        if out is not None and (total := self._model.differentiate(self._train, shard, out)) is not None:
-            return total
+    def __call__(self, shard: torch.Tensor, out: torch.Tensor | None = None) -> float | torch.Tensor:
+        """f_i on one shard, as from :func:`keep_number`. Adds its gradient to the row `out`."""
+        if out is not None and (compiled := self._model.differentiate(self._train, shard, out)) is not None:
+            return compiled
         chunk, part_size = self._metrics.find_chunk_sizes(self._train)
         if len(shard) <= chunk:
             total = self._measure_batch(shard, out)
@@ -339,7 +367,7 @@ class LocalObjective:
         if self._regularizer is not None:
             with torch.set_grad_enabled(out is not None):
                 loss = self._regularizer(self._model.module)
-            total += loss.item()
+            total += keep_number(loss)
             self._model.add_gradient(out, [loss], [torch.ones_like(loss)])
         return total
 
@@ -350,7 +378,7 @@ class LocalObjective:
         network = self._model.nodes.compiled
         if count < 2 or network is None or self._regularizer is not None or not network.accepts(self._train.inputs):
             with self._model.borrow_rngs():
-                return [self(shard) for shard in shards]
+                return read_numbers([self(shard) for shard in shards])
         losses = []
         may_draw = bool(list_loss_code(self._task))
         for group in split_range(len(shards), count):
@@ -362,13 +390,13 @@ class LocalObjective:
                     losses.append(self._metrics.compute_loss(output.clone(), own.clone()).item())  # copies are aligned
         return losses
 
-    def _measure_batch(self, batch: torch.Tensor, out: torch.Tensor | None) -> float:
+    def _measure_batch(self, batch: torch.Tensor, out: torch.Tensor | None) -> float | torch.Tensor:
         """The loss of one batch, as in training."""
         inputs, targets = self._train.take(batch)
         with torch.set_grad_enabled(out is not None), self._model.drawing(0):
             loss = self._metrics.compute_loss(self._model.forward(inputs), targets)
         self._model.add_gradient(out, [loss], [torch.ones_like(loss)])
-        return loss.item()
+        return keep_number(loss)
 
     def _compute_shares(self, parts: Sequence[torch.Tensor]) -> list[float]:
         """The factor of the loss of each part in that of their shard."""
@@ -381,7 +409,7 @@ class LocalObjective:
 
     def _measure_part(
         self, samples: torch.Tensor, start: int, get_share: Callable[[], float], out: torch.Tensor | None
-    ) -> float:
+    ) -> float | torch.Tensor:
         """The loss of the samples from position `start` of a shard on, times their share."""
         chunk, _ = self._metrics.find_chunk_sizes(self._train)
         batches = [samples[batch] for batch in split_range(len(samples), chunk)]
@@ -402,7 +430,7 @@ class LocalObjective:
         if not get_share():  # a mean of no terms may be NaN
             return 0.0
         if out is None:
-            return loss.item()
+            return keep_number(loss)
         differentiable = [t for tensors in output_tensors for t in tensors if t.requires_grad]
         gradients = iter(torch.autograd.grad(loss, differentiable, allow_unused=True))
         for i, batch in enumerate(batches):
@@ -410,7 +438,7 @@ class LocalObjective:
             with_gradients = [(t, next(gradients)) for t in recomputed if t.is_floating_point()]
             pairs = [(t, g) for t, g in with_gradients if g is not None and t.requires_grad]
             self._model.add_gradient(out, [t for t, _ in pairs], [g for _, g in pairs])
-        return loss.item()
+        return keep_number(loss)
 
 
 class EvaluationModel:
@@ -429,6 +457,7 @@ class EvaluationModel:
         self.agree_on_state: Callable[[], None] = lambda: None
         self.completed_steps = 0
         self.world = nodes.world
+        self.on_gpu = nodes.world.device.type == "cuda"
         self.module = nodes.template.eval()
         self.parameters = list_trainable_parameters(self.module)
         self._row: torch.Tensor | None = None
@@ -454,7 +483,7 @@ class EvaluationModel:
     def __call__(self, inputs: torch.Tensor, batch: int) -> Any:
         """The output for the inputs, with the random stream of a batch."""
         period = RELEASE_EVERY if self._has_small_batches else max(1, RELEASE_BYTES // max(1, inputs.nbytes))
-        if self.nodes.compiled is None and not (batch + 1) % period:
+        if self.nodes.compiled is None and not self.on_gpu and not (batch + 1) % period:
             release_freed_memory()  # the outputs that are kept fragment the heap, by up to one batch each
         with self.drawing(batch):
             return self.forward(inputs)
@@ -510,7 +539,7 @@ class EvaluationModel:
     def differentiating(self) -> Iterator[None]:
         """A context for gradients. cuDNN has no backward pass for recurrent layers in evaluation mode."""
         was_enabled = torch.backends.cudnn.enabled
-        if self.world.device.type == "cuda" and any(isinstance(m, torch.nn.RNNBase) for m in self.module.modules()):
+        if self.on_gpu and any(isinstance(m, torch.nn.RNNBase) for m in self.module.modules()):
             torch.backends.cudnn.enabled = False
         try:
             yield
@@ -548,7 +577,11 @@ class EvaluationModel:
     def load_buffers(self, buffers: Mapping[str, torch.Tensor]) -> None:
         """Takes the buffers and frozen parameters of a node."""
         own = self.nodes.layout.buffers_of(self.module)
-        self._note_differences(own, [buffers])
+        if self.world.size > 1 and self.on_gpu:
+            # A comparison would wait for each node. Averaging small buffers is cheap, and keeps equal values.
+            self._node_specific |= {name for name, value in own.items() if value.numel() < _MIN_SHARED_NUMBERS}
+        if self.world.size > 1:
+            self._note_differences(own, [buffers])
         self._clear_buffers(own.keys() - buffers.keys())
         restore_buffers(self.module, buffers)
 

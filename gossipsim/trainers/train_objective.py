@@ -26,6 +26,7 @@ from gossipsim.trainers.metrics import (
     average_parts,
 )
 from gossipsim.trainers.reported_model import ReportedModel, compute_mean
+from gossipsim.utils.readback import read_numbers
 from gossipsim.utils.trials import trial_mode
 
 
@@ -37,7 +38,7 @@ class TrainObjective:
     """
 
     def __init__(
-        self, reported: ReportedModel, train: Split, metrics: SetMetrics, objective: Callable[..., float]
+        self, reported: ReportedModel, train: Split, metrics: SetMetrics, objective: Callable[..., float | torch.Tensor]
     ) -> None:
         plan = reported.plan
         self._reported = reported
@@ -104,6 +105,7 @@ class TrainObjective:
     def _measure_shards(self, gradients: Sequence[torch.Tensor | None]) -> torch.Tensor:
         """f_i on one shard after the other, (n,) float64. Adds their gradients to these rows."""
         losses = []
+        loss: float | torch.Tensor
         self._step_metrics = []
         for shard, out in zip(self._shards, gradients, strict=True):
             if isinstance(self._objective, BatchObjective):
@@ -112,7 +114,7 @@ class TrainObjective:
             else:
                 loss = self._objective(shard, out)
             losses.append(loss)
-        return torch.tensor(losses, dtype=torch.float64)
+        return torch.tensor(read_numbers(losses), dtype=torch.float64)
 
     def _evaluate_objectives(self) -> torch.Tensor:
         """f_i at the row of the evaluation model, on the shards of the hosted nodes: (n,) float64."""
