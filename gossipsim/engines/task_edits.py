@@ -35,7 +35,7 @@ LOSSES: DigestsByPath = {
 }
 
 LOSS_PARTS: Mapping[str, DigestsByPath] = {
-    "dataset:DatasetTask": {"conventions:Call": {"__call__": "92a2e99b"}},
+    "dataset:DatasetTask": {"conventions:Call": {"__call__": "f7c488f0"}},
     "functions:FunctionTask": {
         "functions:NodeObjective": {
             "__call__": "ec7590bc",
