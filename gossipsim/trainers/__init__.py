@@ -23,6 +23,7 @@ Callbacks
 Evaluations
     evaluation          the fields of a record
     evaluation_plan     its settings
+    epochs              counts passes over the data
     reported_model      the model that is measured
     presence            the same while nodes are offline
     buffers             its averaged buffers

@@ -24,6 +24,7 @@ from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.components import Components
 from gossipsim.trainers.divergence import Diverged, DivergenceCheck
 from gossipsim.trainers.early_stopping import MetricScheduler
+from gossipsim.trainers.epochs import EpochCounter
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.loop import TrainingLoop
@@ -160,7 +161,7 @@ class ActiveRun:
             recorder=self.recorder,
             round_ends=self._build_round_ends(),
             emit=emit,
-            epoch_length=epoch_length,
+            epochs=EpochCounter.of(self.components),
             background=self._build_background_records(),
         )
 

@@ -22,6 +22,7 @@ from gossipsim.results.metrics import WITHIN_ROUND
 from gossipsim.trainers.background_records import BackgroundRecords, Measured
 from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.divergence import Diverged, DivergenceCheck, describe_origin
+from gossipsim.trainers.epochs import EpochCounter
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.held_out import LocalMetrics
 from gossipsim.trainers.record_schedule import SCALAR_FIELDS, Due, RecordSchedule, make_snapshot
@@ -46,7 +47,7 @@ class RecordWriter:
     recorder: Recorder
     round_ends: RoundEnds
     emit: Emit
-    epoch_length: int
+    epochs: EpochCounter
     background: BackgroundRecords | None = None
     _last_loss: float | None = field(default=None, init=False)
     _kept_batch_loss: tuple[float, bool] | None = field(default=None, init=False)
@@ -255,12 +256,7 @@ class RecordWriter:
         nodes = self.nodes
         mix = self.mix
         local_metrics = self.evaluator.held_out.local_metrics(state)
-        epoch = nodes.step / self.epoch_length
-        record: dict[str, Any] = {
-            "epoch": int(epoch) if epoch.is_integer() else epoch,
-            "step": nodes.step,
-            "round": mix.round,
-        }
+        record: dict[str, Any] = {"epoch": None, "step": nodes.step, "round": mix.round}
         if self._is_within_round():
             record[WITHIN_ROUND] = True
         record |= self.evaluator.all_metrics(state, local_metrics)
@@ -270,7 +266,9 @@ class RecordWriter:
         record |= {"bytes_sent": mix.traffic.bytes_sent, "messages": mix.traffic.messages}
         if mix.clock is not None:
             record["sim_time"] = mix.clock.now
-        record |= self.evaluator.count_oracle_calls()
+        work = self.evaluator.count_oracle_calls()
+        record |= work
+        record["epoch"] = self.epochs.count(nodes.step, work)
         if nodes.guard.has_monitoring_failed:
             self._add_missing_metrics(record)
         return record, local_metrics

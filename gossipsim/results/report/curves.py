@@ -64,9 +64,12 @@ def choose_x_axis(runs: Iterable[Run]) -> str:
 
 
 def _counts_steps(run: Run) -> bool:
-    """Whether the user gave steps, and each epoch is one step, as with full gradients."""
+    """Whether the user gave steps, and each passes over whole shards, as with full gradients."""
     if get_nested(run.spec, "trainer.params.steps") is None:
         return False
+    has_batches = get_nested(run.spec, "trainer.params.batch_size") is not None
+    if not has_batches or get_nested(run.spec, "strategy.params.local_epochs") is not None:
+        return True
     return all(record.get("epoch") == record["step"] for record in run.history)
 
 
