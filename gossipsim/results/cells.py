@@ -37,7 +37,7 @@ from gossipsim.results.metrics import (
 from gossipsim.results.negative_errors import ends_negative, is_clearly_negative
 from gossipsim.results.networks import name_graph_replacement
 from gossipsim.results.rank_by import add_targets, list_deciding_names, name_without_test_data
-from gossipsim.results.recorded_run import PARTIAL_METRICS, count_tokens, has_one_node, is_partial
+from gossipsim.results.recorded_run import PARTIAL_METRICS, count_tokens, has_one_node, holds_one_model, is_partial
 from gossipsim.results.run_metrics import Metric, resolve_metric
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.statistics import Summary, summarize
@@ -506,7 +506,10 @@ def clamp_rounding_error(value: float, metric: str, runs: Iterable[Run] = ()) ->
 
 
 def clamp_summary(summary: Summary, metric: str, runs: Iterable[Run]) -> Summary:
-    """:func:`clamp_rounding_error` for the mean of a summary."""
+    """:func:`clamp_rounding_error` for the mean of a summary. The consensus error of equal models is zero, too."""
+    runs = list(runs)
+    if metric == "consensus" and runs and all(map(holds_one_model, runs)):
+        return replace(summary, mean=0.0, std=None, ci95=None)
     return replace(summary, mean=clamp_rounding_error(summary.mean, metric, runs))
 
 

@@ -79,6 +79,14 @@ def read_epsilon(run: RecordedRun) -> float:
     return _EPSILONS.get(get_nested(run.spec, "trainer.params.dtype", "float32"), math.nan)
 
 
+def holds_one_model(run: RecordedRun) -> bool:
+    """Whether a server or an all-reduce has left equal models, whose consensus error is the rounding of their mean."""
+    if run.graph_replacement in (None, NO_LINKS):
+        return False
+    rounding = MAX_AGREED_CONSENSUS * (read_epsilon(run) / _EPSILONS["float32"]) ** 2
+    return bool(run.last.get("consensus", math.inf) <= rounding)
+
+
 def read_context(run: RecordedRun) -> int | None:
     """The number of tokens per sample of a `TextTask`; None for other tasks."""
     if not _TEXT_TASK.fullmatch(get_nested(run.spec, "task.class") or ""):

@@ -25,7 +25,7 @@ def _name_strategies(runs: Sequence[Run]) -> str:
     """The strategies of a method, each with its problems unless it ran on all of them."""
     problems = {run.labels["task"] for run in runs}
     names = []
-    for name, members in group_by(runs, lambda run: format_spec(run.spec["strategy"]["class"])).items():
+    for name, members in group_by(runs, lambda run: format_spec({"class": run.spec["strategy"]["class"]})).items():
         own_problems = list(dict.fromkeys(run.labels["task"] for run in members))
         names.append(name if len(own_problems) == len(problems) else f"{name} (on {join_words(own_problems)})")
     return join_words(names)
