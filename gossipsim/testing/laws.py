@@ -42,11 +42,15 @@ _FORKING_LAWS = ("layout", "resume", "traffic", "own loop")
 
 
 @preserve_process()
-def layout(config: Config, processes: Sequence[int] = (1, 2, 4)) -> None:
+def layout(config: Config, processes: Sequence[int] | None = None) -> None:
     """History, steps, snapshots and final parameters are byte-identical for every number of processes.
 
     If a strategy of your own breaks this law, the error names the likely cause.
+
+    Args:
+        processes: The numbers to compare. None: 1, 2 and 4, but at most one process per node.
     """
+    processes = processes or _limit_processes(config, (1, 2, 4))
     with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder:
         runs = {count: execute_first_run(config, count, Path(folder) / str(count)) for count in processes}
         fingerprints = {count: fingerprint(result) for count, result in runs.items()}
@@ -58,6 +62,11 @@ def layout(config: Config, processes: Sequence[int] = (1, 2, 4)) -> None:
                 cause = explain_layout(parts_of(config), warned)
                 hint = "" if cause is None else f". Likely cause: {cause}"
                 raise LawBroken(f"layout: {name} differs between {processes[0]} and {count} processes{hint}")
+
+
+def _limit_processes(config: Config, processes: Sequence[int]) -> list[int]:
+    nodes = parts_of(config).count
+    return sorted({min(count, nodes) for count in processes})
 
 
 @preserve_process()
