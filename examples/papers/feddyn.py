@@ -27,7 +27,7 @@ class FedDyn:
         L = nodes.rows("L")
         x = nodes.server("x")
         h = nodes.server("h")
-        chosen = mix.present & (nodes.uniform("clients", mix.round).argsort().argsort() < self.clients)
+        chosen = mix.present & (nodes.uniform("participation", mix.round).argsort().argsort() < self.clients)
         X[:] = mix.from_server(x, chosen, buffers=True)
         with nodes.only(chosen):
             for _ in range(nodes.limit_steps(self.local_steps)):

@@ -27,7 +27,7 @@ class FedMuon:
         C = nodes.rows("control")
         x = nodes.server("x")
         c = nodes.server("c")
-        chosen = mix.present & (nodes.uniform("clients", mix.round).argsort().argsort() < self.clients)
+        chosen = mix.present & (nodes.uniform("participation", mix.round).argsort().argsort() < self.clients)
         nodes.X[:] = mix.from_server(x, chosen, buffers=True)
         correction = mix.from_server(c, chosen) - C
         with nodes.only(chosen):

@@ -32,7 +32,7 @@ class Method:
         return spec(f"{self.file}.{self.name}", **self.params)
 
 
-CLIENTS = {"name": "clients", "shape": [], "operation": "uniform"}
+CLIENTS = {"name": "participation", "shape": [], "operation": "uniform"}
 FRANK_WOLFE = spec("gossipsim.optim.FrankWolfe", constraint=spec("gossipsim.optim.constraints.Linf", radius=3.0))
 METHODS = [
     Method("dfedsam", "DFedSAM", {"rho": 0.1, "local_steps": 2, "gossip_steps": 2}),
