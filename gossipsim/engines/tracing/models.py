@@ -23,7 +23,7 @@ from gossipsim.engines.base import EngineContext
 from gossipsim.engines.layout import ALIGNMENT, list_trainable_parameters
 from gossipsim.engines.loop import disable_rnn_flattening
 from gossipsim.engines.node import LATE_DRAWS, Node
-from gossipsim.engines.tracing.recording import Trace, Untraceable, record
+from gossipsim.engines.tracing.recording import Trace, Untraceable, aten, record
 from gossipsim.engines.tracing.replay import BoundTrace, have_same_bits, replay_mode
 from gossipsim.spec.introspection.python_code import read_code
 from gossipsim.spec.introspection.reached_values import ReachedValues
@@ -86,9 +86,11 @@ class ModelTraces:
 
     @property
     def description(self) -> str:
-        if self.obstacle is None:
+        if self.obstacle is not None:
+            return f"not traced: {self.obstacle}"
+        if any(trace.matched_step is not None for trace in self._by_shape.values()):
             return "traced, with the same bits"
-        return f"not traced: {self.obstacle}"
+        return "no trace has been tried yet"
 
     @property
     def is_used(self) -> bool:
@@ -178,6 +180,7 @@ class ModelTraces:
         with trial_mode(), seeded(0, None, "trace"), warnings.catch_warnings(action="ignore"):
             with torch.enable_grad():
                 trace = record(lambda: self._run_pass(model, *batch), inputs, spare_bytes)
+            _refuse_other_gradients(trace)
             if watch.has_changed():
                 raise Untraceable("a pass changes the attributes of the model")
             if trace.changed_inputs and not self._may_update_buffers:
@@ -300,6 +303,19 @@ class _PassTrace:
     def _run_calls(self) -> None:
         for call in self._calls:
             call()
+
+
+def _refuse_other_gradients(trace: Trace) -> None:
+    """Raises Untraceable for the operators whose gradient PyTorch computes by another formula while it is recorded.
+
+    The formulas differ in the last bits, and only for some values, so two comparisons can miss that.
+    """
+    for operation in trace.operations:
+        if operation.function in (aten.prod.default, aten.prod.dim_int):
+            raise Untraceable("a trace would round the gradient of prod differently")
+        is_fill = operation.function in (aten.masked_fill.Tensor, aten.masked_fill_.Tensor)
+        if is_fill and trace.values[operation.arguments[2]] is None:  # it fills with a variable
+            raise Untraceable("a trace would round the gradient of masked_fill differently")
 
 
 def _list_state_tensors(model: nn.Module) -> list[Tensor]:

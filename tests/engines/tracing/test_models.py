@@ -164,7 +164,14 @@ class Averages(Wide):
         return super().forward(x - self.mean)
 
 
+class Multiplying(Wide):
+    def forward(self, x):
+        scores = super().forward(x)
+        return scores + scores.prod(1, keepdim=True)
+
+
 UNTRACEABLE = {
+    "gradient of prod": Network(Multiplying),
     "changes the attributes": Network(Averages),
     "reads the values": Network(Branching),
     "depends on values": Network(Selecting),
@@ -182,6 +189,7 @@ def test_a_model_that_a_trace_cannot_repeat_keeps_the_loop(reason, replays):
     run = train(UNTRACEABLE[reason])
     assert not replays
     assert reason in describe_engine(run).partition("not traced")[2]
+    assert "same bits" not in str(run.timing)
     assert_equal_runs(run, train(UNTRACEABLE[reason], engine="loop"))
 
 
