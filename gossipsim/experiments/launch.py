@@ -88,7 +88,7 @@ def run(
     Output:
         workflow: Output directory, overriding the config's `workflow`.
         report: Whether to make plots and report.html, too. `gossipsim report DIR` makes them later.
-        track: Experiment trackers that log the newly trained runs: "tensorboard", "wandb", "trackio", or a list.
+        track: Experiment trackers that log the runs: "tensorboard", "wandb", "trackio", or a list.
 
     Returns:
         All runs of the experiment, including failed and diverged ones; see their status.

@@ -10,6 +10,7 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -105,6 +106,37 @@ def test_a_wandb_like_library_gets_a_run_per_run(place: Workplace, trackio: Fake
                 if len(r) > 1
             ]
             assert logged == expected
+
+
+@pytest.mark.slow
+def test_reused_runs_keep_their_id_in_wandb(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+    wandb = mock.MagicMock(__spec__=ModuleSpec("wandb", None))
+    monkeypatch.setitem(sys.modules, "wandb", wandb)
+    monkeypatch.setenv("WANDB_PROJECT", "group")
+
+    def track(content: dict[str, Any], *arguments: str) -> list[str]:
+        wandb.init.reset_mock()
+        place.run(content, "--track", "wandb", *arguments)
+        calls = [call.kwargs for call in wandb.init.call_args_list]
+        assert {(call["project"], call["resume"]) for call in calls} == {("group", "allow")}
+        return [call["id"] for call in calls]
+
+    (first,) = track(config())
+    reused, further = track(config(seeds=[0, 1]), "--resume")
+    assert reused == first != further
+    assert track(config(seeds=[0, 1, 2]), "--resume")[:2] == [first, further]
+    assert track(config(), "--new") != [first]
+
+
+@pytest.mark.slow
+def test_tensorboard_of_a_new_experiment_has_the_reused_runs(place: Workplace) -> None:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    place.run(config())
+    assert place.run(config(seeds=[0, 1]), "--resume", "--track", "tensorboard").code == 0
+    reused, _ = sorted(place.folder.glob("wf/exp_0002/tensorboard/**/seed_*"))
+    events = EventAccumulator(str(reused)).Reload().Scalars("history/train_loss")
+    assert [event.value for event in events] == pytest.approx([r["train_loss"] for r in records(place, "history")])
 
 
 @pytest.mark.slow

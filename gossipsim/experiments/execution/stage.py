@@ -209,6 +209,8 @@ class Stage:
         for line in describe_stored_work(experiment, decisions, options):
             self.header.print_once(self.console, line)
         self.warnings.add(warnings)
+        with self._track(experiment, decisions) as tracking:
+            tracking.forward_copies()
         if options.debug:
             return put_failures_first(decisions)
         if self.ranks is not None:
@@ -226,7 +228,7 @@ class Stage:
         try:
             with (
                 Display(self.console, experiment.entries, pending, *read_criteria(experiment.directory)) as display,
-                Tracking(self.options.track, experiment, lambda text: print_warnings(self.console, [text])) as tracking,
+                self._track(experiment, decisions) as tracking,
             ):
                 find_more = None
                 if experiment.plan.has_next_stage and self.options.skip_existing:
@@ -249,6 +251,9 @@ class Stage:
                 raise KeyboardInterrupt(self._describe_interruption(ahead.plan, experiment.directory)) from None
             raise
         return Execution(ahead.plan, executed.failures)
+
+    def _track(self, experiment: Experiment, decisions: Sequence[Decision]) -> Tracking:
+        return Tracking(self.options.track, experiment, decisions, lambda text: print_warnings(self.console, [text]))
 
     def _choose_executor(self, plan: Plan, pending: Sequence[RunEntry]) -> tuple[Executor, str | None]:
         """Returns the executor, and a line that describes the process layout if it was chosen automatically."""

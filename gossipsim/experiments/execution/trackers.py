@@ -6,9 +6,11 @@ they are written and forwards new records, so tracking does not change the resul
 
 from __future__ import annotations
 
+import hashlib
 import importlib
 import json
 import math
+import os
 import shutil
 import textwrap
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -27,6 +29,7 @@ from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.text import format_install_hint
 
 if TYPE_CHECKING:
+    from gossipsim.experiments.execution.decisions import Decision
     from gossipsim.experiments.execution.experiment import Experiment
     from gossipsim.experiments.execution.run_entry import RunEntry
     from gossipsim.world.failure import Failure
@@ -82,12 +85,20 @@ class Tracking:
 
     Args:
         trackers: Names of :data:`TRACKERS`.
+        decisions: They say which runs take stored work.
         warn: Prints a warning.
     """
 
-    def __init__(self, trackers: Sequence[str], experiment: Experiment, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        trackers: Sequence[str],
+        experiment: Experiment,
+        decisions: Sequence[Decision],
+        warn: Callable[[str], None],
+    ) -> None:
         self._trackers = {name: TRACKERS[name] for name in trackers}
         self._experiment = experiment
+        self._decisions = {decision.entry: decision for decision in decisions}
         self._warn = warn
         self._runs: dict[RunEntry, _TrackedRun] = {}
 
@@ -98,11 +109,26 @@ class Tracking:
         for entry in list(self._runs):
             self.ended(entry, "interrupted", None)
 
+    def forward_copies(self) -> None:
+        """Forwards the results that the experiment has taken from others, which may be deleted later."""
+        for entry, decision in self._decisions.items():
+            if decision.action == "copy" and self._trackers:
+                self.started(entry)
+                self.ended(entry, entry.status(), None)
+
+    def _find_origin(self, entry: RunEntry) -> str | None:
+        """The name of the experiment in which the run has begun earlier; None if it begins now."""
+        decision = self._decisions.get(entry)
+        if decision is None or decision.work is None:
+            return None
+        origin: str = decision.work.record.origin.get("experiment", decision.work.experiment.name)
+        return origin
+
     def started(self, entry: RunEntry) -> None:
         tracked = self._runs[entry] = _TrackedRun(GrowingRecords(entry.directory), {})
         for name, start_log in list(self._trackers.items()):
             with self._disable_on_error(name):
-                tracked.logs[name] = start_log(self._experiment, entry)
+                tracked.logs[name] = start_log(self._experiment, entry, self._find_origin(entry))
 
     def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
         self._forward(self._runs[entry], message["step"])
@@ -185,7 +211,7 @@ class GrowingRecords:
 class TensorBoardLog:
     """Event files in `<experiment>/tensorboard/<task>/<model>/<optimizer>/<cell>/seed_<s>`. A rerun replaces them."""
 
-    def __init__(self, experiment: Experiment, entry: RunEntry) -> None:
+    def __init__(self, experiment: Experiment, entry: RunEntry, origin: str | None) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
         folder = experiment.directory / "tensorboard" / entry.directory.relative_to(experiment.directory / "runs")
@@ -219,17 +245,22 @@ class _WandbLikeLog:
             "config": {**entry.run.resolved(), "swept": entry.run.cell, "labels": dict(labels), "key": entry.run.key},
         }
         # trackio would end the previous run of the same context.
-        self._run = Context().run(library.init, **arguments, **options)
+        self._run = Context().run(library.init, **arguments | options)
 
 
 class WandbLog(_WandbLikeLog):
     """Files under `<experiment>/wandb`; WANDB_MODE=offline needs no network and no account."""
 
-    def __init__(self, experiment: Experiment, entry: RunEntry) -> None:
+    def __init__(self, experiment: Experiment, entry: RunEntry, origin: str | None) -> None:
         wandb = importlib.import_module("wandb")
         settings = wandb.Settings(silent=True, console="off")  # its console capture would record the progress bars
-        folder = str(experiment.directory.resolve())
-        super().__init__(wandb, experiment, entry, dir=folder, reinit="create_new", settings=settings)
+        folder = experiment.directory.resolve()
+        # A run that is resumed or reused keeps its ID, or the mean of its group would count that seed twice.
+        place = folder.with_name(origin or folder.name) / entry.run.key
+        options = {"id": hashlib.sha256(os.fsencode(place)).hexdigest()[:16], "resume": "allow"}
+        if project := os.environ.get("WANDB_PROJECT"):
+            options["project"] = project
+        super().__init__(wandb, experiment, entry, dir=str(folder), reinit="create_new", settings=settings, **options)
         # wandb drops a record whose own `step` is lower than an earlier one, so the curves get another axis.
         self._run.define_metric("*", step_metric="step")
 
@@ -243,8 +274,9 @@ class WandbLog(_WandbLikeLog):
 class TrackioLog(_WandbLikeLog):
     """A database in Trackio's own folder, where `trackio show` finds it."""
 
-    def __init__(self, experiment: Experiment, entry: RunEntry) -> None:
-        super().__init__(importlib.import_module("trackio"), experiment, entry, embed=False)
+    def __init__(self, experiment: Experiment, entry: RunEntry, origin: str | None) -> None:
+        resume = "never" if origin is None else "allow"  # trackio finds the earlier run by its name
+        super().__init__(importlib.import_module("trackio"), experiment, entry, embed=False, resume=resume)
 
     def record(self, kind: str, step: int, values: Mapping[str, float]) -> None:
         self._run.log({f"{kind}/{name}": value for name, value in values.items()}, step=step)
@@ -253,9 +285,12 @@ class TrackioLog(_WandbLikeLog):
         self._run.finish()
 
 
-TRACKERS: dict[str, Callable[[Experiment, RunEntry], Log]] = {
+TRACKERS: dict[str, Callable[[Experiment, RunEntry, str | None], Log]] = {
     "tensorboard": TensorBoardLog,
     "wandb": WandbLog,
     "trackio": TrackioLog,
 }
-"""The trackers. Their modules and packages have the same names."""
+"""The trackers. Their modules and packages have the same names.
+
+The last argument is the name of the experiment in which a resumed or reused run has begun.
+"""
