@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 
 from gossipsim.results.cells import OWN_LOOP_TRAINER, Cell, Run, cache_per_cell
 from gossipsim.results.files import LABELS, read_json, run_directory, unique_names, write_json
+from gossipsim.results.private_arguments import read_whole_environment
 from gossipsim.results.private_paths import hide_paths
 from gossipsim.results.rank_by import RANKS_BY_TARGET, USES_FINEST_TARGET, begins_with_error
 from gossipsim.results.run_record import REVISION, RunRecord, read_inputs
@@ -823,7 +824,7 @@ def merge_environment(experiment: Path, now: Mapping[str, Any], *, pending: bool
         adds: whether the experiment has runs of earlier commands that this one does not produce.
     """
     try:
-        previous = read_json(experiment / "env.json")
+        previous = read_whole_environment(experiment)
         commands = str(previous["command"]).split(_COMMAND_SEPARATOR) if adds else []
     except OSError, ValueError, KeyError, TypeError:
         return dict(now)

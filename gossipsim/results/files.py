@@ -6,7 +6,7 @@ import re
 import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import IO, Any
 
@@ -75,8 +75,12 @@ def unique_names(displays: Sequence[str]) -> list[str]:
     return names
 
 
+PRIVATE_MODE = 0o600
+"""The permissions of a file that only its owner may read."""
+
+
 @contextmanager
-def replace_atomically(path: Path, *, durable: bool = True) -> Iterator[IO[bytes]]:
+def replace_atomically(path: Path, *, durable: bool = True, mode: int = 0o666) -> Iterator[IO[bytes]]:
     """A file that replaces `path` when the block ends. After an error, `path` is unchanged.
 
     Writes a temporary file next to it, then fsync, rename, fsync of the folder. Does not create folders: a folder that
@@ -84,6 +88,7 @@ def replace_atomically(path: Path, *, durable: bool = True) -> Iterator[IO[bytes
 
     Args:
         durable: False skips fsync, which takes some ms each; a power failure may then leave a truncated file.
+        mode: The file's permissions, from which the umask is removed.
 
     Raises:
         CannotWrite: naming `path`.
@@ -91,7 +96,7 @@ def replace_atomically(path: Path, *, durable: bool = True) -> Iterator[IO[bytes
     with wrap_write_errors(path):
         temporary = path.with_name(f".{path.name[:50]}.{os.urandom(8).hex()}{TEMPORARY_SUFFIX}")
         try:
-            with open(temporary, "xb") as file:  # unlike the files of tempfile, it follows the umask
+            with open(temporary, "xb", opener=partial(os.open, mode=mode)) as file:
                 yield file
                 if durable:
                     file.flush()
@@ -121,11 +126,11 @@ def remove_temporaries(folder: Path) -> None:
         path.unlink(missing_ok=True)
 
 
-def write_bytes(path: Path, content: bytes) -> None:
+def write_bytes(path: Path, content: bytes, *, mode: int = 0o666) -> None:
     """Writes a file atomically, and creates missing folders."""
     with wrap_write_errors(path):
         path.parent.mkdir(parents=True, exist_ok=True)
-    with replace_atomically(path) as file:
+    with replace_atomically(path, mode=mode) as file:
         file.write(content)
 
 

@@ -1,14 +1,39 @@
-"""Leaves the arguments of the user's script out of results that leave the machine. They may include a token."""
+"""Leaves the arguments of the user's script out of the files that others may read. They may include a token."""
 
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import PurePath
+from contextlib import suppress
+from pathlib import Path, PurePath
 from typing import Any
+
+from gossipsim.results.files import PRIVATE_MODE, read_json, write_bytes, write_json
+
+COMMAND_FILE = "command.txt"
+"""The only file of an experiment that has these arguments. Only its owner may read it."""
 
 _SEPARATOR = "&&"
 OMISSION = "..."
 _WORD = re.compile(r"""(?:'[^']*'|"[^"]*"|\S)+""")  # with its quotes, so that an argument '&&' is no separator
+
+
+def write_environment(experiment: Path, environment: Mapping[str, Any]) -> None:
+    """Writes env.json, and the whole command to a private file if it has the arguments of a script."""
+    public = hide_arguments(environment)
+    command = environment.get("command")
+    if public.get("command") == command:
+        (experiment / COMMAND_FILE).unlink(missing_ok=True)
+    else:
+        write_bytes(experiment / COMMAND_FILE, f"{command}\n".encode(errors="surrogateescape"), mode=PRIVATE_MODE)
+    write_json(experiment / "env.json", public)
+
+
+def read_whole_environment(experiment: Path) -> dict[str, Any]:
+    """The argument of :func:`write_environment`, as far as this user may read it."""
+    environment = dict(read_json(experiment / "env.json"))
+    with suppress(OSError):
+        environment["command"] = (experiment / COMMAND_FILE).read_text("utf-8", "surrogateescape").removesuffix("\n")
+    return environment
 
 
 def hide_arguments(environment: Mapping[str, Any]) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import sys
 import warnings
 from pathlib import Path
 
@@ -14,9 +15,16 @@ from gossipsim.cli import app
 from gossipsim.results import archive
 from gossipsim.results.files import read_json, write_json
 from gossipsim.results.private_arguments import hide_arguments
+from tests import warm
 from tests.results.jobs import list_seeds, train
 
 TOKEN = "hf_madeUp"
+
+SCRIPT = """import sys, torch, keys, gossipsim as gs
+data = torch.eye(4), torch.arange(4.0)[:, None]
+options = {"nodes": 1, "steps": 1, "engine": "loop", "resume": True}
+gs.train(lambda: torch.nn.Linear(4, 1), data, loss=torch.nn.MSELoss(), seeds=range(int(sys.argv[1])), **options)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -86,6 +94,20 @@ def test_archives_and_reports_have_no_arguments_code_or_single_digests(blank_plo
         assert TOKEN not in text
         assert digest not in text
     assert TOKEN in (directory / "README.md").read_text()
+
+
+@pytest.mark.slow
+def test_others_cannot_read_the_arguments_of_a_script_or_its_private_modules():
+    Path("keys.py").write_text(f"KEY = {TOKEN!r}")
+    Path("keys.py").chmod(0o600)
+    Path("script.py").write_text(SCRIPT)
+    for seeds in ("1", "2"):
+        warm.run([sys.executable, "script.py", seeds, "--token", TOKEN], check=True, capture_output=True)
+    files = [path for path in Path("workflow").rglob("*") if path.is_file() and TOKEN.encode() in path.read_bytes()]
+    assert {(path.name, path.stat().st_mode & 0o777) for path in files} == {("keys.py", 0o600), ("command.txt", 0o600)}
+    last = Path("workflow/script/exp_0002")
+    assert (last / "command.txt").read_text() == f"python script.py 2 --token {TOKEN}\n"
+    assert (last / "code/script.py").stat().st_mode == Path("script.py").stat().st_mode
 
 
 def test_code_needs_an_archive():

@@ -1,19 +1,20 @@
 """The folder code/ of an experiment: the user's script and modules, with the texts that the runs have used.
 
 It has every own module that a run, or the calling script or notebook, has imported, and those that these name. If the
-text of ``helper.py`` cannot be known, ``helper.py.unknown`` takes its place and says so.
+text of ``helper.py`` cannot be known, ``helper.py.unknown`` takes its place and says so. A copy is no more
+readable than its source, which may have a password.
 """
 
 import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from gossipsim.experiments.builder.inputs import list_named_modules
 from gossipsim.experiments.execution.environment import find_script
 from gossipsim.results.existing import module_to_path
-from gossipsim.results.files import write_bytes
+from gossipsim.results.files import PRIVATE_MODE, write_bytes
 from gossipsim.spec.caller import warn_caller
 from gossipsim.spec.config import Plan
 from gossipsim.spec.config.runs import SECTIONS
@@ -44,19 +45,25 @@ def store_code(plan: Plan, experiment: Path, first_texts: dict[Path, bytes]) -> 
     main = sys.modules.get("__main__")
     # The imports of an installed program, such as pytest, say nothing about the runs.
     is_called_by_user = find_script() is not None or hasattr(main, "get_ipython")
-    modules = {
-        _choose_path(name, Path(file), folders): module
-        for name, module, file in iter_loaded_files(None if is_called_by_user else sorted(needed))
-        if module is not main and (name in needed or is_project_file(Path(file), folders))
-    }
-    for path, text in _read_named_modules(plan, [module.__name__ for module in modules.values()], folders):
-        first_texts.setdefault(path, text)
+    modules = {}
+    sources = {}
+    for name, module, file in iter_loaded_files(None if is_called_by_user else sorted(needed)):
+        if module is not main and (name in needed or is_project_file(Path(file), folders)):
+            path = _choose_path(name, Path(file), folders)
+            modules[path] = module
+            sources[path] = Path(file)
+    for path, source in _list_named_files(plan, [module.__name__ for module in modules.values()], folders):
+        sources.setdefault(path, source)
+        if (text := _read_file(source)) is not None:
+            first_texts.setdefault(path, text)
     texts: Texts = dict(first_texts)
     texts |= {path: read_running_text(module) for path, module in modules.items()}
     if script := find_script():
         name = getattr(getattr(main, "__spec__", None), "name", script.stem)  # with `python -m`, it has a package
-        texts[_choose_path(name, script, folders)] = read_running_script(script)
-    _write_texts(experiment, texts)
+        path = _choose_path(name, script, folders)
+        texts[path] = read_running_script(script)
+        sources[path] = script
+    _write_texts(experiment, texts, sources)
 
 
 def _list_needed_modules(specs: object) -> set[str]:
@@ -77,14 +84,20 @@ def _choose_path(name: str, file: Path, folders: Iterable[Path]) -> Path:
     return min(paths, key=lambda path: len(path.parts), default=Path(file.name))
 
 
-def _read_named_modules(plan: Plan, imported: list[str], folders: list[Path]) -> Iterator[tuple[Path, bytes]]:
-    """The modules that a run may import later, with their paths in code/."""
+def _list_named_files(plan: Plan, imported: list[str], folders: list[Path]) -> list[tuple[Path, Path]]:
+    """The modules that a run may import later: their paths in code/, and their files."""
     files = dict(plan.own_files)
     with suppress(OSError, SyntaxError):  # a run that imports such a module reports it
         files |= OwnCode(imported, map(str, folders)).files
-    for name, file in files.items():
-        if (text := _read_file(file)) is not None:
-            yield module_to_path(name, file), text
+    return [(module_to_path(name, file), file) for name, file in files.items()]
+
+
+def _choose_mode(source: Path | None) -> int:
+    """The permissions of a copy. If those of its source are unknown, only the owner may read it."""
+    if source is not None:
+        with suppress(OSError):
+            return source.stat().st_mode & 0o666 | PRIVATE_MODE
+    return PRIVATE_MODE
 
 
 def _read_file(file: Path) -> bytes | None:
@@ -94,7 +107,7 @@ def _read_file(file: Path) -> bytes | None:
         return None
 
 
-def _write_texts(experiment: Path, texts: Mapping[Path, bytes | None]) -> None:
+def _write_texts(experiment: Path, texts: Mapping[Path, bytes | None], sources: Mapping[Path, Path]) -> None:
     """Adds texts to code/. If it has another version of one, the folder first moves to code_1/, code_2/, ..."""
     folder = experiment / "code"
     contents: Texts = {}
@@ -108,7 +121,7 @@ def _write_texts(experiment: Path, texts: Mapping[Path, bytes | None]) -> None:
         folder.rename(experiment / f"code_{last + 1}")
     for target, content in contents.items():
         if content is not None and not target.is_file():
-            write_bytes(target, content)
+            write_bytes(target, content, mode=_choose_mode(sources.get(target.relative_to(folder))))
             if target.suffix == _UNKNOWN_SUFFIX:
                 remedy = "to store it, restart Python and repeat the call"
                 problem = f"{target.with_suffix('')} is not stored: {_UNKNOWN_REASON}"

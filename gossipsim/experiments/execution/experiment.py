@@ -35,6 +35,7 @@ from gossipsim.results.existing import (
 from gossipsim.results.files import create_next_experiment, mark_as_last_used, read_json, remove_temporaries, write_json
 from gossipsim.results.lock import UNFINISHED, ExperimentLocked, HeldLocks
 from gossipsim.results.manifest import set_aside
+from gossipsim.results.private_arguments import write_environment
 from gossipsim.results.run_record import PREVIOUS_REVISION, REVISION
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.tables import write_tables
@@ -268,7 +269,7 @@ class Experiment:
 
         write_json(self.directory / "config.json", self.plan.document)
         write_json(self.directory / "resolved.json", listing)
-        write_json(self.directory / "env.json", env)
+        write_environment(self.directory, env)
 
     def _describe_launch(self, command: Sequence[str] | None) -> dict[str, Any]:
         """The environment of this process, with the user's script and commit."""

@@ -26,6 +26,7 @@ from gossipsim.results.manifest import (
     keep_digest,
     set_aside,
 )
+from gossipsim.results.private_arguments import hide_arguments
 from gossipsim.trainers.checkpoints import CheckpointFolder
 
 SHARED_FILES = (*RESULT_FILES, MANIFEST, INPUTS)
@@ -61,7 +62,7 @@ def _read_origin(experiment: Path) -> dict[str, Any]:
     """The name and the environment of an experiment, for the copies of its results."""
     environment = {}
     with suppress(OSError, ValueError):
-        environment = read_json(experiment / "env.json")
+        environment = hide_arguments(read_json(experiment / "env.json"))
     return {"experiment": experiment.name, "environment": environment}
 
 

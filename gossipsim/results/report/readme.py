@@ -28,6 +28,7 @@ _README = """\
 | `config.json` | the configuration of the latest command; `config_1.json`, ... are earlier ones |
 | `resolved.json` | all runs, with every default filled in, in order |
 | `env.json` | command, commit, versions, hardware |
+| `command.txt` | the command with the arguments of a script, if it has any; only the owner can read it |
 | `code/` | the calling script and your own modules, if there are any |
 | `summary.json` | status of the runs, best values |
 | `results.csv` | one row per run: last and best value of each metric |
@@ -67,7 +68,7 @@ def write_readme(source: Path | str | Results) -> Path:
     """Writes the README.md of an experiment: how to reproduce it and what its files are."""
     results = load_whole(source)
     provenance = Provenance.of(results)
-    command = format_command(read_environment(results))  # whole, as in the env.json beside it
+    command = format_command(read_environment(results))  # as in the env.json beside it
     states = count_states(results)
     key_meaning = _OWN_LOOP_KEY_MEANING if any(run.own_loop for run in results.runs) else _KEY_MEANING
     if provenance.has_secret_noise:
