@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.compression.compressor import Compressor, Identity, Shapes
+from gossipsim.compression.quantization import Sign
 from gossipsim.compression.sparsification import RandK, TopK
 from gossipsim.compression.wire_format import has_fixed_payload
 
@@ -74,7 +75,7 @@ class PerLayer(Compressor):
         for piece, shape, count in zip(_split_row(like, shapes), shapes, counts, strict=True):
             parts = tuple(islice(remaining, count))
             pieces.append(_choose_compressor(self.compressor, shape).decode(parts, piece, [shape]))
-        return torch.cat(pieces)
+        return torch.cat(pieces, dim=-1)
 
     def nbytes(self, d: int, itemsize: int, shapes: Shapes) -> int:
         """The sum over the tensors."""
@@ -87,6 +88,18 @@ class PerLayer(Compressor):
         return min(_choose_compressor(self.compressor, shape).contraction(shape.numel(), [shape]) for shape in shapes)
 
 
+_METHODS_FOR_MANY_ROWS = {(cls.encode, cls.decode) for cls in (Identity, PerLayer, Sign, TopK)}
+"""Those that draw no numbers, and work along the last dimension."""
+
+
+def takes_many_rows(compressor: Compressor) -> bool:
+    """Whether `encode` and `decode` also take rows (n, d) on a GPU. Those that a user has replaced do not."""
+    methods = tuple(getattr(method, "__func__", None) for method in (compressor.encode, compressor.decode))
+    if methods not in _METHODS_FOR_MANY_ROWS:
+        return False
+    return not isinstance(compressor, PerLayer) or takes_many_rows(compressor.compressor)
+
+
 def name_compressor(compressor: Compressor) -> str:
     """The class to name in a message to the user. `PerLayer` has the properties of the compressor that it wraps."""
     if type(compressor) is PerLayer:
@@ -95,7 +108,7 @@ def name_compressor(compressor: Compressor) -> str:
 
 
 def _split_row(row: Tensor, shapes: Shapes) -> tuple[Tensor, ...]:
-    return torch.split(row, [shape.numel() for shape in shapes])
+    return torch.split(row, [shape.numel() for shape in shapes], dim=-1)
 
 
 def _choose_compressor(compressor: Compressor, shape: torch.Size) -> Compressor:

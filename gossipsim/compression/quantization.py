@@ -38,13 +38,14 @@ class Sign(Compressor):
     fixed_payload = True
 
     def encode(self, row: Tensor, shapes: Shapes, stream: torch.Generator) -> tuple[Tensor, ...]:
-        scale = row.abs().sum(dtype=torch.float64) / len(row)
-        return scale.to(row.dtype).view(1), pack_bits(row < 0, 1)
+        # On a GPU, both methods get several rows (n, d) at once.
+        scale = row.abs().sum(-1, keepdim=True, dtype=torch.float64) / row.shape[-1]
+        return scale.to(row.dtype), pack_bits(row < 0, 1)
 
     def decode(self, payload: tuple[Tensor, ...], like: Tensor, shapes: Shapes) -> Tensor:
         scale, signs = payload
         scale = scale.to(like)
-        return torch.where(unpack_bits(signs, len(like), 1).to(like.device, torch.bool), -scale, scale)
+        return torch.where(unpack_bits(signs, like.shape[-1], 1).to(like.device, torch.bool), -scale, scale)
 
     def nbytes(self, d: int, itemsize: int, shapes: Shapes) -> int:
         return itemsize + count_packed_bytes(d, 1)

@@ -72,8 +72,9 @@ class TopK(Compressor):
         self._share = _Share(fraction, k)
 
     def encode(self, row: Tensor, shapes: Shapes, stream: torch.Generator) -> tuple[Tensor, ...]:
-        indices = _largest(row, self._share.count_entries(len(row)))
-        return row[indices], indices.to(_choose_index_type(len(row)))
+        d = row.shape[-1]  # on a GPU, both methods get several rows (n, d) at once
+        indices = _largest(row, self._share.count_entries(d))
+        return row.gather(-1, indices), indices.to(_choose_index_type(d))
 
     def decode(self, payload: tuple[Tensor, ...], like: Tensor, shapes: Shapes) -> Tensor:
         values, indices = payload
@@ -150,7 +151,7 @@ def _largest(row: Tensor, k: int) -> Tensor:
     integers = _INTEGER_TYPES[row.element_size()]
     magnitudes = row.view(integers) & torch.iinfo(integers).max
     if row.is_cuda:
-        return magnitudes.sort(descending=True, stable=True).indices[:k].sort().values
+        return magnitudes.sort(descending=True, stable=True).indices[..., :k].sort().values
     values = magnitudes.numpy()  # numpy selects with vector instructions
     threshold = np.partition(values, -k)[-k]
     indices = np.flatnonzero(values >= threshold)
@@ -165,9 +166,7 @@ def _draw_indices(seed: Tensor, d: int, k: int) -> Tensor:
 
 
 def _scatter_into_row(values: Tensor, indices: Tensor, like: Tensor) -> Tensor:
-    row = torch.zeros_like(like)
-    row[indices] = values.to(like)
-    return row
+    return torch.zeros_like(like).scatter_(-1, indices.to(like.device), values.to(like))
 
 
 def _choose_index_type(d: int) -> torch.dtype:

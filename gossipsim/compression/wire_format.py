@@ -52,6 +52,10 @@ class WireFormat:
         flat = (part.new_empty(part.numel()).copy_(part.reshape(-1)).view(torch.uint8) for part in payload)
         return torch.cat([values.to(self._like.device) for values in flat])
 
+    def pack_rows(self, payload: tuple[Tensor, ...]) -> Tensor:
+        """:meth:`pack` for the payload of several rows, whose tensors are (n, size): uint8 (n, nbytes)."""
+        return torch.cat([part.new_empty(part.shape).copy_(part).view(torch.uint8) for part in payload], dim=1)
+
     def decode(self, data: Tensor) -> Tensor:
         """The row (d,) of a packed payload. Its tensors get the sender's strides, on which the bits of products
         depend."""

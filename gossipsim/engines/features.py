@@ -64,6 +64,7 @@ class RunProfile:
         self.config, self.features = config, dict(_describe_settings(config, on_gpu))
         self.code, self.module_types, self.elementwise = CodeReport(), set[type](), False
         self._structure: Hashable = None
+        self._on_gpu = on_gpu
         if config.privacy is not None or Feature.PLAIN_LOOP in self.features:
             return
         model = config.initial_model(0)
@@ -121,7 +122,7 @@ class RunProfile:
         self._add_features(_describe_optimizer(optimizer, model))
         if not torch.equal(initial_state, stream.get_state()):
             self.features.setdefault(Feature.OPTIMIZER_PER_NODE, "creating the optimizer draws random numbers")
-        if (reason := _find_unshareable_reason(config, optimizer, scheduler)) is not None:
+        if (reason := _find_unshareable_reason(config, optimizer, scheduler, self._on_gpu)) is not None:
             self.features.setdefault(Feature.OPTIMIZER_PER_NODE, reason)
         elif (reason := find_stacking_obstacle(optimizer)) is not None:
             self.features[Feature.INEXACT_OPTIMIZER] = reason
@@ -235,7 +236,9 @@ def _describe_optimizer(optimizer: torch.optim.Optimizer, model: nn.Module) -> D
         yield Feature.OPTIMIZER_PER_NODE, f"{name} has a parameter twice"
 
 
-def _find_unshareable_reason(config: NodeConfig, optimizer: torch.optim.Optimizer, scheduler: Any) -> str | None:
+def _find_unshareable_reason(
+    config: NodeConfig, optimizer: torch.optim.Optimizer, scheduler: Any, on_gpu: bool
+) -> str | None:
     """Why nodes cannot share an optimizer and a scheduler like these, or None."""
     name = type(optimizer).__name__
     if has_train_eval_modes(optimizer):
@@ -249,7 +252,7 @@ def _find_unshareable_reason(config: NodeConfig, optimizer: torch.optim.Optimize
             return f"{type(scheduler).__name__} uses the parameters or the optimizer state of a node"
     if (oracle := find_edited_oracle(optimizer)) is not None:
         return f"{oracle} was edited, and takes one node at a time"
-    return find_stacking_obstacle(optimizer, exact=False)
+    return find_stacking_obstacle(optimizer, exact=False, on_gpu=on_gpu)
 
 
 def _depends_on_node(config: NodeConfig, optimizer: torch.optim.Optimizer) -> bool:

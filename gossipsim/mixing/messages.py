@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.compression import Compressor, Shapes
-from gossipsim.compression.per_layer import name_compressor
+from gossipsim.compression.per_layer import name_compressor, takes_many_rows
 from gossipsim.compression.wire_format import WireFormat, has_fixed_payload
 from gossipsim.mixing.plan import MixingPlan
 from gossipsim.spec.caller import ExperimentWarning
@@ -22,6 +22,9 @@ from gossipsim.world.world import IncomingRows
 
 MAX_FORMATS = 256
 """Wire formats that are kept. Sparse messages need one for each number of entries."""
+
+MAX_JOINT_NUMBERS = 1 << 24
+"""Numbers that a GPU compresses at once. Sorting them takes about ten times their memory."""
 
 _ALIGNMENT = 64  # the bits of products depend on it, and a row's address depends on the number of processes
 
@@ -114,16 +117,25 @@ class Encoder:
         rows, wire = torch.empty_like(X), self.get_format(X, compressor, shapes)
         data = X.new_empty(len(X), 0 if wire is None else wire.nbytes, dtype=torch.uint8)
         nbytes = compressor.nbytes(X.shape[1], X.element_size(), shapes)
-        for k, stream in zip(range(len(X)) if only is None else only, streams, strict=True):
-            row = X[k]
-            if row.data_ptr() % _ALIGNMENT or not row.is_contiguous():
-                row = row.clone(memory_format=torch.contiguous_format)
-            payload = compressor.encode(row, shapes, stream)
-            if type(compressor) not in self._checked:
-                self._check_declared_bytes(compressor, nbytes, payload)
-            if wire is not None:
-                data[k] = wire.pack(payload)
-            rows[k] = compressor.decode(payload, row, shapes)
+        if X.is_cuda and only is None and takes_many_rows(compressor):
+            height = max(1, MAX_JOINT_NUMBERS // X.shape[1])
+            for start in range(0, len(X), height):
+                group = slice(start, start + height)
+                payload = compressor.encode(X[group].contiguous(), shapes, streams[start])
+                if wire is not None:
+                    data[group] = wire.pack_rows(payload)
+                rows[group] = compressor.decode(payload, X[group], shapes)
+        else:
+            for k, stream in zip(range(len(X)) if only is None else only, streams, strict=True):
+                row = X[k]
+                if row.data_ptr() % _ALIGNMENT or not row.is_contiguous():
+                    row = row.clone(memory_format=torch.contiguous_format)
+                payload = compressor.encode(row, shapes, stream)
+                if type(compressor) not in self._checked:
+                    self._check_declared_bytes(compressor, nbytes, payload)
+                if wire is not None:
+                    data[k] = wire.pack(payload)
+                rows[k] = compressor.decode(payload, row, shapes)
         packed = None if wire is None else Payloads(data, wire.decode, (rows, get_version(rows)))
         return Compressed(rows, nbytes, packed)
 

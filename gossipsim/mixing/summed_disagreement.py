@@ -13,9 +13,6 @@ from gossipsim.mixing.plan import MixingPlan
 from gossipsim.world.columns import split_columns
 from gossipsim.world.world import IncomingRows
 
-MIN_GPU_BLOCKS = 8
-"""Without machine code, a block needs many temporaries in float64. Whole rows would not fit beside stacked nodes."""
-
 
 def mix_and_add_disagreements(
     mix: Mix, messages: Sequence[Compressed], totals: Sequence[torch.Tensor]
@@ -53,13 +50,15 @@ def _combine_and_add(
     def as_incoming(rows: torch.Tensor) -> IncomingRows | None:
         return IncomingRows.there(rows) if len(rows) else None
 
-    blocks = split_columns(X, 2 * (len(X) + len(received)))  # a widened row takes the cache of two
-    if not X.is_cpu and len(blocks) < MIN_GPU_BLOCKS:
-        width = X.shape[1] // MIN_GPU_BLOCKS + 1
-        blocks = [slice(start, start + width) for start in range(0, X.shape[1], width)]
-    for columns in blocks:
-        hosted = X[:, columns].double()
-        differences = torch.empty_like(hosted)
-        disagreement.combine_rows(plan, hosted, as_incoming(received[:, columns].double()), differences)
-        total[:, columns].add_(differences)
+    for columns in split_columns(X, 2 * (len(X) + len(received))):  # a widened row takes the cache of two
+        hosted = X[:, columns].to(torch.float64, copy=True)
+        others = as_incoming(received[:, columns].double())
+        if X.is_cuda:  # sums of differences take several kernels per neighbor, and float64 has digits to spare
+            total[:, columns].add_(hosted)
+            combine_rows(plan, hosted, others, hosted)
+            total[:, columns].sub_(hosted)
+        else:
+            differences = torch.empty_like(hosted)
+            disagreement.combine_rows(plan, hosted, others, differences)
+            total[:, columns].add_(differences)
     combine_rows(plan, X, as_incoming(received), out)  # last, because `out` may be X

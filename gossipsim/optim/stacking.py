@@ -116,12 +116,13 @@ def _list_other_options(cls: type, options: frozenset[str]) -> tuple[str, ...]:
     return tuple(get_signature(cls).parameters.keys() - options - {"params", "foreach"})
 
 
-def find_stacking_obstacle(optimizer: torch.optim.Optimizer, *, exact: bool = True) -> str | None:
+def find_stacking_obstacle(optimizer: torch.optim.Optimizer, *, exact: bool = True, on_gpu: bool = False) -> str | None:
     """Why an optimizer cannot update stacked parameters, or None if it can.
 
     Args:
         optimizer: Optimizer for the model of one node.
         exact: Whether every row must get the same bits as by itself.
+        on_gpu: Whether the stacked parameters are on a GPU, where they are contiguous copies of the rows.
     """
     class_name = type(optimizer).__name__
     is_stackable = is_elementwise(optimizer) or type(optimizer) in ROW_WISE_OPTIMIZERS
@@ -129,9 +130,8 @@ def find_stacking_obstacle(optimizer: torch.optim.Optimizer, *, exact: bool = Tr
         "evaluates the objective of a node within its step": getattr(optimizer, "needs_closure", False),
         "may depend on a parameter as a whole": not is_stackable,
         "has hooks, which may depend on a parameter as a whole": is_stackable and get_step_hooks(optimizer),
-        "is fused, which does not support views of several rows": any(
-            group.get("fused") for group in optimizer.param_groups
-        ),
+        "is fused, which does not support views of several rows": not on_gpu
+        and any(group.get("fused") for group in optimizer.param_groups),
         "keeps an active set per node": isinstance(optimizer, FrankWolfe)
         and any(map(uses_active_set, optimizer.param_groups)),
     }

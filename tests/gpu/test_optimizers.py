@@ -47,7 +47,10 @@ def test_an_oracle_has_the_values_of_the_cpu_and_the_same_kernels_for_any_number
     one = ORACLES[name]
     G = draw(5, 6, 6) * torch.tensor([1, 1, 1e-200, 1e200, math.nan], dtype=torch.float64).view(5, 1, 1)
     rows = G.cuda()
-    torch.testing.assert_close(one.lmo_rows(rows).cpu(), one.lmo_rows(G), equal_nan=True)
+    found, expected = one.lmo_rows(rows).cpu(), one.lmo_rows(G)
+    torch.testing.assert_close(found[:4], expected[:4])
+    # The last row ties everywhere, and each device has its own choice of the k largest entries.
+    torch.testing.assert_close(found[4].flatten().sort().values, expected[4].flatten().sort().values, equal_nan=True)
     kernels, waits = count(partial(one.lmo_rows, rows), gpu)
     assert waits == DECOMPOSITIONS.get(name, 0)
     assert count(partial(one.lmo_rows, rows[:2]), gpu) == (kernels, waits)
