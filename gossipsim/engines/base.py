@@ -115,6 +115,10 @@ class Engine(ABC):
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
         """:meth:`compute_gradients` followed by :meth:`step`, with bitwise identical results."""
 
+    def count_optimizer_calls(self, name: str) -> int:
+        """The sum of a counter of the optimizers: "lmo_calls" or "projections"."""
+        return sum(getattr(optimizer, name, 0) or 0 for optimizer in self.optimizers)
+
     def list_decaying_groups(self) -> list[Group]:
         """The parameter groups of SGD that have a weight decay."""
         return list_sgd_groups(self.optimizers)
@@ -220,6 +224,9 @@ class Engine(ABC):
 
     def separate_nodes(self, reason: str) -> None:  # noqa: B027  most engines have nothing to do
         """Gives each individual node a model, an optimizer and a scheduler of its own, without changing results."""
+
+    def close(self) -> None:  # noqa: B027  most engines have nothing to do
+        """Frees what only further steps would need."""
 
     def stop_compiling(self) -> None:  # noqa: B027  most engines have nothing to do
         """Makes individual nodes continue as in the plain loop, with the same models and optimizers."""

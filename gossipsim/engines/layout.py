@@ -94,6 +94,17 @@ def allocate_padded(shape: Sequence[int], like: torch.Tensor) -> torch.Tensor:
     return like.new_empty(n, stride)[:, :size].view(shape)
 
 
+def split_columns(X: torch.Tensor, parts: Sequence[torch.Tensor]) -> None:
+    """Copies rows (n, d) into contiguous parts (n, ...). CUDA has a single kernel for that if X is contiguous."""
+    columns = [part if part.dim() == 2 else part.view(len(X), -1) for part in parts]
+    torch.split_with_sizes_copy(X.contiguous(), [part.shape[1] for part in columns], 1, out=columns)
+
+
+def join_columns(parts: Sequence[torch.Tensor], X: torch.Tensor) -> None:
+    """Copies parts (n, ...) into rows (n, d)."""
+    X.copy_(torch.cat([part if part.dim() == 2 else part.reshape(len(X), -1) for part in parts], 1))
+
+
 def aligned(X: torch.Tensor) -> torch.Tensor:
     """X (n, ...) if each of its n parts is contiguous and aligned, otherwise a copy with such parts."""
     if is_aligned(X):

@@ -43,6 +43,7 @@ from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import generator, global_stream, redirect_all_rngs, seeded
 from gossipsim.utils.torch_private import get_gradient_hooks, get_version
 from gossipsim.utils.trees import Tree, is_tree
+from gossipsim.world.gpus import allow_tf32
 
 MakeOptimizer = Callable[[nn.Module], torch.optim.Optimizer]
 
@@ -106,6 +107,7 @@ class NodeConfig:
         dtype: Type of the parameters.
         init: "same" initial parameters for all nodes, or "independent" draws.
         bf16: Compute gradients with torch.autocast.
+        tf32: The kinds of operations that may use TF32 in the model's passes on a GPU.
         accumulate: Number of micro-batches per batch.
         augment: One augmentation or a list, applied with the node's random stream; or None.
         clip_grad_norm: Maximum norm of the gradient passed to a node's optimizer, or None.
@@ -144,6 +146,7 @@ class NodeConfig:
     dtype: torch.dtype = torch.float32
     init: str = "same"
     bf16: bool = False
+    tf32: tuple[str, ...] = ()
     accumulate: int = 1
     augment: Any = None
     clip_grad_norm: float | None = None
@@ -192,6 +195,10 @@ class NodeConfig:
     def casting(self, device: torch.device) -> AbstractContextManager[Any]:
         """A context that computes losses in the requested precision."""
         return torch.autocast(device.type, torch.bfloat16) if self.bf16 else nullcontext()
+
+    def allowing_tf32(self) -> AbstractContextManager[Any]:
+        """A context for the forward and backward passes of the model."""
+        return allow_tf32(self.tf32) if self.tf32 else nullcontext()
 
     def drawing(self, stream: torch.Generator) -> AbstractContextManager[Any]:
         """A context in which the model and its loss draw random numbers from `stream`."""

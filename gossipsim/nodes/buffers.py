@@ -5,19 +5,31 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import compress
+from operator import attrgetter
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from gossipsim.engines.base import EngineContext, try_forward_pass
 from gossipsim.engines.outside_row import make_writable
 from gossipsim.utils.streams import generator, seeded
-from gossipsim.utils.torch_private import get_buffer_slots, identify_storage, list_non_persistent_buffers
+from gossipsim.utils.torch_private import (
+    copy_all,
+    flatten_all,
+    get_buffer_slots,
+    identify_storage,
+    list_non_persistent_buffers,
+    unflatten_all,
+)
 from gossipsim.utils.trials import trial_mode
 from gossipsim.world import World
 
 MAX_TRIAL_SAMPLES = 32
 """A trial on a whole shard could need more memory than training, which may split it."""
+
+_GET_DTYPE = attrgetter("dtype")
 
 
 def list_buffer_slots(model: nn.Module) -> set[str]:
@@ -93,11 +105,40 @@ def join_buffers(buffers: Sequence[Tensor]) -> Tensor:
 
 def read_rows(by_node: Sequence[Sequence[Tensor]], sizes: Sequence[int]) -> Tensor:
     """The messages (n, b) in float64, from buffers with these numbers of entries. A resized buffer is NaN there."""
-    columns = []
+    if (groups := _group_on_gpu(by_node, sizes)) is not None:
+        B = by_node[0][0].new_empty(len(by_node), sum(sizes), dtype=torch.float64)
+        for buffers, columns in groups:
+            B.index_copy_(1, columns, flatten_all(buffers).detach().view(len(B), -1).double())
+        return B
+    parts_by_buffer = []
     for buffers, size in zip(zip(*by_node, strict=True), sizes, strict=True):
         parts = [_flatten_to_size(view_as_real(buffer), size) for buffer in buffers]
-        columns.append(torch.stack(parts).detach().double())
-    return torch.cat(columns, dim=1)
+        parts_by_buffer.append(torch.stack(parts).detach().double())
+    return torch.cat(parts_by_buffer, dim=1)
+
+
+def _group_on_gpu(
+    by_node: Sequence[Sequence[Tensor]], sizes: Sequence[int]
+) -> list[tuple[list[Tensor], Tensor]] | None:
+    """For each type, the buffers of all nodes and their columns in a row. A few kernels then copy all of them.
+
+    None on a CPU, and unless all buffers are real and contiguous, and have their first size and the types of node 0.
+    """
+    first = by_node[0]
+    dtypes = tuple(map(_GET_DTYPE, first))
+    if not all(buffer.is_cuda for buffer in first) or any(dtype.is_complex for dtype in dtypes):
+        return None
+    for buffers in by_node:
+        is_regular = list(map(Tensor.numel, buffers)) == list(sizes) and all(map(Tensor.is_contiguous, buffers))
+        if not is_regular or tuple(map(_GET_DTYPE, buffers)) != dtypes:
+            return None
+    groups = []
+    for dtype in dict.fromkeys(dtypes):
+        is_member = tuple(own == dtype for own in dtypes)
+        members = [buffer for buffers in by_node for buffer in compress(buffers, is_member)]
+        columns = torch.from_numpy(np.flatnonzero(np.repeat(is_member, sizes)))
+        groups.append((members, columns.to(first[0].device, non_blocking=True)))
+    return groups
 
 
 def _flatten_to_size(values: Tensor, size: int) -> Tensor:
@@ -112,6 +153,14 @@ def fill_buffers(by_node: Sequence[Sequence[Tensor]], sizes: Sequence[int], B: T
         weights: The rows of the nodes. A buffer that `forward` has set to a view of a weight gets its own memory first.
     """
     weight_storage = identify_storage(weights)
+    groups = _group_on_gpu(by_node, sizes) if B.is_cuda else None
+    if groups is not None and not any(weight_storage in map(identify_storage, members) for members, _ in groups):
+        for members, indices in groups:
+            current = flatten_all(members)
+            values = B.index_select(1, indices).view(-1)
+            values = torch.where(values.isnan(), current, values if current.is_floating_point() else values.round())
+            copy_all(members, unflatten_all(values.to(current.dtype), members))
+        return
     has_gaps = B.is_cuda or bool(B.isnan().any())  # the answer would wait for a GPU
     for buffers, columns in zip(zip(*by_node, strict=True), torch.split(B, list(sizes), dim=1), strict=True):
         for buffer, values in zip(buffers, columns.unbind(), strict=True):

@@ -21,7 +21,6 @@ WORKER_VARIABLE = "_GOSSIPSIM_STARTS_WORKER"
 """An environment variable that is set for the workers of a DataLoader."""
 
 _ENVIRONMENT_VARIABLES = (
-    "CUBLAS_WORKSPACE_CONFIG",
     "TORCHINDUCTOR_CACHE_DIR",
     "KMP_DUPLICATE_LIB_OK",
     "KMP_INIT_AT_FORK",

@@ -498,7 +498,8 @@ class EvaluationModel:
     def attempt[T](self, measure: Callable[[], T], diverged: T) -> T:
         """The result of `measure`, or `diverged` if it raises on a model that has blown up. It must not communicate."""
         try:
-            return measure()
+            with self.nodes.config.allowing_tf32():
+                return measure()
         except Exception as error:
             if not self.nodes.guard.excuses(error, *self.parameters):
                 raise

@@ -73,8 +73,11 @@ class SupervisedTrainer(CheckedOptions):
         checkpoints = Checkpointing(folder, self.checkpoint_every, emit, light=light, keeps_last=self.keep_nodes)
         with use_threads(self.threads_option), closing(recorder), world.receive_ahead():
             run = ActiveRun(self, components, world, recorder, emit)
-            with run.nodes.reader.use_workers():
-                status = run.train(checkpoints)  # starts or resumes, then runs `TrainingLoop.train`
+            try:
+                with run.nodes.reader.use_workers():
+                    status = run.train(checkpoints)  # starts or resumes, then runs `TrainingLoop.train`
+            finally:
+                run.nodes.engine.close()  # the next run needs the memory of CUDA graphs
             checkpoints.finish()
             if status != "interrupted":
                 ResultWriter(run, status, checkpoints.warnings, has_resumed=checkpoints.has_resumed).write(directory)

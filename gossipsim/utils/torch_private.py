@@ -170,6 +170,22 @@ def is_bad_cuda_fork() -> bool:
     return bool(torch.cuda._is_in_bad_fork())
 
 
+def end_allocation_to_pool(device: torch.device, pool: Any) -> None:
+    """Ends the use of a graph's memory pool, which torch omits after a failed capture."""
+    with suppress(RuntimeError):  # it has ended already
+        torch._C._cuda_endAllocateToPool(device.index, pool)
+
+
+def flatten_all(tensors: Sequence[Tensor]) -> Tensor:
+    """The entries of some tensors of one type as a vector, without a line of Python for each."""
+    return torch._C._nn.flatten_dense_tensors(list(tensors))
+
+
+def unflatten_all(vector: Tensor, tensors: Sequence[Tensor]) -> list[Tensor]:
+    """The inverse of :func:`flatten_all`: views with the shapes of these tensors."""
+    return list(torch._C._nn.unflatten_dense_tensors(vector, list(tensors)))
+
+
 def has_native_bf16() -> bool:
     """Whether the CPU computes in bf16 without emulation."""
     return torch.cpu._is_avx512_bf16_supported()

@@ -27,8 +27,8 @@ from gossipsim.world.forks import fork
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """The environment variable that `import gossipsim` sets, so that scripts can ask for CUDA before ranks are forked."""
 
-CUBLAS_WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
-"""The environment variable that makes the order of sums in cuBLAS reproducible."""
+TF32_KINDS = ("conv", "matmul", "rnn")
+"""The kinds of operations for which PyTorch has a switch for TF32."""
 
 fork_trials: dict[int, bool] = {}
 """The outcome of the trial of :func:`can_fork` in the current call, by process ID."""
@@ -166,7 +166,7 @@ def select_gpu(device: str, rank: int = 0) -> torch.device:
 
 @contextmanager
 def deterministic_mode(device: torch.device) -> Iterator[None]:
-    """A context in which GPUs compute reproducibly and in full float32. CPUs always do.
+    """A context in which GPUs compute reproducibly and in full float32, except in :func:`allow_tf32`.
 
     Every operation that has a reproducible kernel uses it. torch warns about the others, or raises an error if the
     script has asked for that.
@@ -180,42 +180,63 @@ def deterministic_mode(device: torch.device) -> Iterator[None]:
 
 
 def _make_deterministic(restore: ExitStack) -> None:
-    os.environ.setdefault(CUBLAS_WORKSPACE, ":4096:8")
     strict, warns = torch.are_deterministic_algorithms_enabled(), torch.is_deterministic_algorithms_warn_only_enabled()
     restore.callback(torch.use_deterministic_algorithms, strict, warn_only=warns)
     torch.use_deterministic_algorithms(True, warn_only=warns or not strict)
     if not strict or warns:
         restore.enter_context(make_attention_strict())
-    # This setting changes as a whole: torch refuses to read it while its parts for CPU and GPU disagree.
-    with suppress(RuntimeError):  # the script has set these parts itself
-        precision = torch.get_float32_matmul_precision()
-        if precision != "highest":
-            restore.callback(torch.set_float32_matmul_precision, precision)
-            torch.set_float32_matmul_precision("highest")
     settings: list[tuple[object, str, object]] = [
         (torch.utils.deterministic, "fill_uninitialized_memory", False),
         (torch.backends.cudnn, "benchmark", False),
         (torch.backends.cudnn, "deterministic", True),
-        *_list_fp32_settings(),
     ]
     for owner, name, value in settings:
         restore.callback(setattr, owner, name, getattr(owner, name))
         setattr(owner, name, value)
+    _save_tf32(restore)
+    _set_tf32(())
 
 
-def _list_fp32_settings() -> list[tuple[object, str, object]]:
-    """The settings that disable TF32. torch rejects its older switches once a script has used `fp32_precision`."""
+def list_tf32_kinds() -> tuple[str, ...]:
+    """The :data:`TF32_KINDS` for which PyTorch's defaults and the script allow TF32 at present."""
+    return tuple(kind for kind, backend in _get_fp32_backends().items() if backend.fp32_precision == "tf32")
+
+
+@contextmanager
+def allow_tf32(kinds: tuple[str, ...]) -> Iterator[None]:
+    """A context within :func:`deterministic_mode`, in which these kinds of operations use TF32 on a GPU."""
+    outside = list_tf32_kinds()
+    _set_tf32(kinds)
+    try:
+        yield
+    finally:
+        _set_tf32(outside)
+
+
+def _get_fp32_backends() -> dict[str, Any]:
     backends: Any = torch.backends
-    settings: list[tuple[object, str, object]] = []
-    for owner, operations in ((backends.cuda.matmul, ()), (backends.cudnn, ("conv", "rnn"))):
-        with suppress(RuntimeError):
-            settings += [(owner, "allow_tf32", False)] if owner.allow_tf32 else []
-        if hasattr(backends, "fp32_precision"):
-            settings += [
-                (backend, "fp32_precision", "ieee")
-                for backend in [getattr(owner, name) for name in operations] or [owner]
-            ]
-    return settings
+    return dict(zip(TF32_KINDS, (backends.cudnn.conv, backends.cuda.matmul, backends.cudnn.rnn), strict=True))
+
+
+def _set_tf32(kinds: tuple[str, ...]) -> None:
+    # torch has two generations of switches, and refuses to read the older ones while they contradict the newer ones.
+    torch.backends.cuda.matmul.allow_tf32 = "matmul" in kinds
+    torch.backends.cudnn.allow_tf32 = "conv" in kinds
+    for kind, backend in _get_fp32_backends().items():
+        backend.fp32_precision = "tf32" if kind in kinds else "ieee"
+
+
+def _save_tf32(restore: ExitStack) -> None:
+    """Arranges that the script gets its switches back. The older ones write to the newer ones, so they come first."""
+    backends: Any = torch.backends
+    for backend in (*_get_fp32_backends().values(), backends.mkldnn.matmul):
+        restore.callback(setattr, backend, "fp32_precision", backend.fp32_precision)
+    with suppress(RuntimeError):  # the script has set only the newer ones
+        restore.callback(setattr, backends.cudnn, "allow_tf32", backends.cudnn.allow_tf32)
+    with suppress(RuntimeError):
+        precision = torch.get_float32_matmul_precision()
+        restore.callback(torch.set_float32_matmul_precision, precision)
+        torch.set_float32_matmul_precision("highest")  # this also covers the CPU, whose switch must agree
 
 
 def read_synced_clock(device: torch.device) -> float:
