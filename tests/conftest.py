@@ -18,6 +18,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 import threadpoolctl
+import torch
 from hypothesis.internal.conjecture import providers
 
 # Imports and collection create millions of objects that stay, and each full garbage collection visits them all.
@@ -148,6 +149,14 @@ def _runs_stay() -> None:
     from gossipsim.experiments.execution import long_runs
 
     long_runs.MIN_REMAINING_SECONDS = math.inf
+
+
+@pytest.fixture(autouse=True)
+def _default_seed() -> Iterator[None]:
+    """A call without `seeds` takes the seed of torch, which an earlier test or a wider fixture may have set."""
+    torch.default_generator.manual_seed(0)
+    yield
+    torch.default_generator.manual_seed(0)
 
 
 @pytest.fixture

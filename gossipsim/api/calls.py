@@ -57,6 +57,7 @@ from gossipsim.spec.config.sweep import add_grid_remedy
 from gossipsim.spec.config.trainer_options import COST_NAMES, read_cost_budget
 from gossipsim.spec.given import is_instance
 from gossipsim.utils.containers import split_names
+from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.utils.named_warnings import hide_warnings, list_warning_lines
 from gossipsim.utils.spelling import advise_on_rounds, use_spelling
 from gossipsim.utils.text import did_you_mean
@@ -77,7 +78,8 @@ class SharedOptions(TypedDict, total=False):
         problem: A dict of this call's arguments, or a named sweep of such dicts. They override those of the call.
             Methods compete within each problem.
         method: Likewise. A method may contain :func:`tune`, and is tuned on each problem.
-        seeds: Random seeds, such as `range(5)`. Every combination of swept values has one run per seed.
+        seeds: Random seeds, such as `range(5)`. Every combination of swept values has one run per seed. None: the seed
+            of the script's `torch.manual_seed` if it is below 2³², and otherwise 0. Under torchrun, rank 0 decides.
         selection: How the values of :func:`tune` are selected, such as `{"metric": "val_loss", "seeds": [100],
             "widen": 3}`. With "seeds", the candidates run on these tuning seeds, and only the winners run on `seeds`.
             "widen" is the number of values that may be added to a parameter whose smallest or largest value wins.
@@ -114,7 +116,7 @@ class SharedOptions(TypedDict, total=False):
     links: Sweepable[LinksLike | None]
     problem: Sweepable[Mapping[str, Any]] | None
     method: Sweepable[Mapping[str, Any]] | None
-    seeds: Iterable[int]
+    seeds: Iterable[int] | None
     budget: Sweepable[Mapping[str, float] | None]
     until: Sweepable[Mapping[str, float] | None]
     callbacks: Sweepable[Callbacks | None]
@@ -134,7 +136,6 @@ class SharedOptions(TypedDict, total=False):
 
 _DEFAULTS: dict[str, Any] = dict.fromkeys(SharedOptions.__annotations__) | {
     "topology": RING,
-    "seeds": (0,),
     "on_error": "record",
     "resume": False,
     "new": False,
@@ -182,8 +183,6 @@ def _check_argument_names(function: str, signature: inspect.Signature, positiona
             hint = f'; it is a parameter of the {path.partition(".")[0]}: pass overrides={{"{path}": ...}}'
         if name == "report":
             hint = "; after the call, `gossipsim report FOLDER` writes the report, for the folder in results.directory"
-        if name == "accumulate":
-            hint += ". It divides a batch into micro-batches, so batch_size counts the samples of a whole step"
         raise TypeError(f"{function}() got an unexpected keyword argument {name!r}{hint}")
 
 
@@ -343,10 +342,26 @@ def begin_call(options: SharedOptions, arguments: Arguments) -> Iterator[Call]:
             given["processes"], given["jobs"], given["on_error"], resume=given["resume"], new=given["new"]
         )
         refuse_default_device()
+        if given["seeds"] is None:
+            given["seeds"] = [_read_script_seed()]
         from gossipsim.utils.torch_private import defer_compiler
 
         with hide_warnings(call.ignored_warnings), defer_compiler():  # optimizers are already created to name them
             yield call
+
+
+def _read_script_seed() -> int:
+    """The seed that the script has given to PyTorch, or 0. Collective under torchrun, where rank 0 decides."""
+    import torch
+
+    seed = torch.initial_seed()
+    if seed >= 2**32:  # PyTorch's own choice has 64 bits, and scripts share their seed with numpy, which takes 32
+        seed = 0
+    if is_under_torchrun():  # scripts often add the rank to their seed
+        from gossipsim.world.job_store import gather_from_job
+
+        seed = gather_from_job(seed)[0]
+    return seed
 
 
 def _convert_device(device: object) -> object:

@@ -46,7 +46,7 @@ from gossipsim.spec.config.choices import Sweep, Tune
 from gossipsim.spec.config.graphs import convert_partition_file
 from gossipsim.spec.config.models import DEFAULT_PARTITION, DEFAULT_TRAINER
 from gossipsim.spec.config.names import format_spec
-from gossipsim.spec.config.trainer_options import list_options
+from gossipsim.spec.config.trainer_options import Precision, list_options
 from gossipsim.spec.given import constant_to_spec, is_instance
 from gossipsim.spec.kinds import is_loader_task
 from gossipsim.spec.short_names import expand_short_name
@@ -90,6 +90,9 @@ def train(
     augment: Sweepable[AugmentLike | None] = None,
     label_smoothing: Sweepable[float] | None = None,
     ema: Sweepable[float | None] = None,
+    clip_grad_norm: Sweepable[float | None] = None,
+    accumulate: Sweepable[int] | None = None,
+    precision: Sweepable[Precision] | None = None,
     nodes: Sweepable[int] | None = None,
     strategy: Sweepable[StrategyLike] | None = None,
     partition: Sweepable[PartitionLike] = DEFAULT_PARTITION,
@@ -161,9 +164,14 @@ def train(
         batch_size: Batch size per node. Default: the DataLoader's, or 32. None: all samples of a node.
         initial: Initial weights: a module, or a state dict in a .pt or .safetensors file.
             :func:`~gossipsim.per_node` of modules, state dicts or files gives each node its own weights.
-        augment: Data augmentation: a function (batch, generator) -> batch, or a list that is applied in order.
+        augment: Data augmentation: a function (inputs, generator) -> inputs, a transform of torchvision, or a list
+            that is applied in order.
         label_smoothing: Weight of the uniform distribution in the targets of cross-entropy.
         ema: Per-step decay of an exponential moving average of the parameters, which is also evaluated.
+        clip_grad_norm: Maximum norm of a node's gradient. Clipping comes before weight decay and momentum.
+        accumulate: Number of micro-batches into which a batch is divided, to save memory. `batch_size` still counts
+            the samples of a whole step. Default: 1.
+        precision: "full", the default, or "bf16" to compute gradients with `torch.autocast`.
         threads: PyTorch's threads in each process, for training and evaluation. It changes the last bits. None: one.
 
     Nodes:
@@ -292,6 +300,8 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> dict[str, Any]:
     config["partition"] = grid.register("partition", arguments["partition"], _convert_partition)
     if isinstance(arguments["lr"], Sweep):
         grid.register("optimizer.params.lr", arguments["lr"])
+    if (max_norm := grid.register("optimizer.clip_grad_norm", arguments["clip_grad_norm"])) is not None:
+        entry["optimizers"] = [optimizer | {"clip_grad_norm": max_norm} for optimizer in entry["optimizers"]]
     call.add_shared_options(config)
     return config
 

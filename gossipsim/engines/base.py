@@ -32,6 +32,7 @@ from gossipsim.engines.decay import Group, list_sgd_groups
 from gossipsim.engines.finiteness import Finiteness
 from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import LATE_DRAWS, Node, NodeConfig, Streams
+from gossipsim.engines.norm_clipping import NormClipping
 from gossipsim.engines.queries import Query
 from gossipsim.engines.reading import BatchReader
 from gossipsim.engines.tracing.watch import TraceWatch
@@ -118,6 +119,9 @@ class Engine(ABC):
     def count_optimizer_calls(self, name: str) -> int:
         """The sum of a counter of the optimizers: "lmo_calls" or "projections"."""
         return sum(getattr(optimizer, name, 0) or 0 for optimizer in self.optimizers)
+
+    def clip_gradients(self, rows: Sequence[int], G: torch.Tensor) -> None:  # noqa: B027  it may have no optimizers
+        """Clips these nodes' rows of G (n, d) in place, as :meth:`step` would."""
 
     def list_decaying_groups(self) -> list[Group]:
         """The parameter groups of SGD that have a weight decay."""
@@ -288,6 +292,11 @@ class EngineContext:
     def non_torch_rngs(self) -> NonTorchRngs:
         """The generators of numpy.random and random for the user's model and loss."""
         return NonTorchRngs()
+
+    @cached_property
+    def clipping(self) -> NormClipping:
+        """Limits the norm of what the optimizers receive."""
+        return NormClipping(self.config.clip_grad_norm)
 
     @cached_property
     def trace_watch(self) -> TraceWatch:

@@ -379,6 +379,12 @@ class LoopEngine(Engine):
         for p in node.parameters:
             p.grad = None  # frees the memory before the next backward pass
 
+    def clip_gradients(self, rows: Sequence[int], G: torch.Tensor) -> None:
+        for k in rows:
+            unused = self._nodes[k].unused
+            views = enumerate(self._context.layout.views(G[k]))
+            self._context.clipping.clip_node([view for index, view in views if index not in unused or view.any()])
+
     def add_weight_decay(self, rows: Sequence[int], G: torch.Tensor) -> None:
         context = self._context
         for k in rows:
@@ -522,8 +528,8 @@ class LoopEngine(Engine):
         return torch.cat([gradient.reshape(-1) for gradient in gradients])
 
     def _clip_gradients(self, node: Node) -> None:
-        if self._context.config.clip_grad_norm is not None:
-            nn.utils.clip_grad_norm_(node.parameters, self._context.config.clip_grad_norm)
+        if (max_norm := self._context.clipping.max_norm) is not None:
+            nn.utils.clip_grad_norm_(node.parameters, max_norm)
 
     @contextmanager
     def _use_step_streams(self, k: int) -> Iterator[None]:

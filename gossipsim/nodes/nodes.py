@@ -212,7 +212,7 @@ class Nodes:
             return
         # Only around the step: callbacks, checkpoints and an engine that takes over must find the user's values.
         groups = engine.list_decaying_groups()
-        with suspend_decay(groups):
+        with suspend_decay(groups), self._models.context.clipping.suspend():
             engine.step(rows, G)
             if any(group["weight_decay"] is not SUSPENDED for group in groups):
                 self.used.add("decay set in step")
@@ -235,23 +235,27 @@ class Nodes:
 
     @contextmanager
     def move_decay(self, G: torch.Tensor) -> Iterator[None]:
-        """A context that adds the `weight_decay` of SGD to the gradients G (n, d), in place. `apply` then omits it.
+        """A context that moves `clip_grad_norm` and the `weight_decay` of SGD in front of your strategy's momentum.
 
-        Use it if your strategy sums gradients in a momentum. Unused parameters and other optimizers are not affected.
+        It clips the gradients G (n, d) and then adds the decay, in place, as a script does before its momentum. `apply`
+        omits both within the context. Unused parameters get no decay, and other optimizers apply their own.
         """
-        if self._is_decay_moved or not self.engine.list_decaying_groups():
+        if self._is_decay_moved or (self.config.clip_grad_norm is None and not self.engine.list_decaying_groups()):
             yield
             return
-        self._add_decay(G)
+        self._clip_and_decay(G)
         self._is_decay_moved = True
         try:
             yield
         finally:
             self._is_decay_moved = False
 
-    def _add_decay(self, G: torch.Tensor) -> None:
+    def _clip_and_decay(self, G: torch.Tensor) -> None:
         rows = self._ledger.list_acting_rows()
-        self._models.supervisor.call_engine(lambda engine, pending: engine.add_weight_decay(pending, G), rows)
+        if self.config.clip_grad_norm is not None:
+            self.engine.clip_gradients(rows, G)
+        if self.engine.list_decaying_groups():
+            self.engine.add_weight_decay(rows, G)
 
     def limit_steps(self, count: int) -> int:
         """Returns the number of local steps to take, as in `for _ in range(nodes.limit_steps(5))`.

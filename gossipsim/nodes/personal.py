@@ -244,12 +244,14 @@ class SharedNodes(Nodes):
             whole.apply(directions)
         self._drop_kept_gradients()
 
-    def _add_decay(self, G: Tensor) -> None:
-        terms = torch.zeros_like(self._whole.X)
+    def _clip_and_decay(self, G: Tensor) -> None:
+        personal = self._get_kept_gradients()[0]
+        gradients = self._widen_direction(G)  # the norm covers the personal parameters, too
+        put_columns(gradients, self._personal_columns, personal)
         with self._on_models() as whole:
-            whole._add_decay(terms)
-        G += self._narrow(terms)
-        self._get_kept_gradients()[0].add_(take_columns(terms, self._personal_columns))
+            whole._clip_and_decay(gradients)
+        take_columns(gradients, self._shared_columns, G)
+        take_columns(gradients, self._personal_columns, personal)
 
     def descend(self) -> None:
         with self._on_models() as whole:

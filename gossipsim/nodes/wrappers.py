@@ -20,7 +20,7 @@ def take_gradients(nodes: Nodes) -> torch.Tensor:
 
 
 def move_decay(nodes: Nodes, mix: Mix, G: torch.Tensor) -> AbstractContextManager[None]:
-    """`nodes.move_decay`, if the nodes have it. Otherwise a run with a decay warns."""
+    """`nodes.move_decay`, if the nodes have it. Otherwise a run with a decay or clipping warns."""
     if not hasattr(nodes, "move_decay"):  # a user's wrapper of the nodes may forward only some operations
         if hasattr(mix, "used"):
             mix.used.add("hidden move_decay")

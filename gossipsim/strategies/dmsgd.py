@@ -7,8 +7,8 @@ The momentum stays local. `LocalThenGossip` with an optimizer that has momentum 
 belongs to the strategy, so any optimizer can use it. It increases the bias: the fixed point is that of D-SGD with step
 size eta/(1 - beta), while :class:`DecentLaM` and :class:`QGDSGDm` keep that of eta. One node: heavy-ball momentum.
 
-In all three, G includes the `weight_decay` of SGD, `ProjectedSGD` and their subclasses. Other optimizers apply their
-own after the momentum.
+In all three, G is the gradient after `clip_grad_norm`, plus the `weight_decay` of SGD, `ProjectedSGD` and their
+subclasses. Other optimizers apply their own decay after the momentum.
 
 Source: Yu, Jin and Yang, ICML 2019; Assran et al., "Stochastic Gradient Push for Distributed Deep Learning", ICML 2019;
 the bias: Yuan et al., "DecentLaM: Decentralized Momentum SGD for Large-batch Deep Training", ICCV 2021, proposition 2.

@@ -63,7 +63,7 @@ def find_operations(parts: Parts) -> Operations:
 
 
 def moves_decay(parts: Parts) -> bool:
-    """Whether the strategy takes the weight decay of SGD into its own momentum."""
+    """Whether the strategy takes clipping and the weight decay of SGD into its own momentum."""
     spy = _Spy(parts.strategy)
     deque(states(parts, 1, strategy=cast(Strategy, spy)), maxlen=0)
     return any(name == "move_decay" for name, _ in spy.calls)

@@ -51,7 +51,8 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
     states = [torch.zeros_like(p) for p in _list_shared(parts, model)]
     outer = None if parts.claims.outer is None else _OuterOptimizer(parts, model)
     sarah = None if parts.claims.sarah is None else _SarahEstimator(parts, model)
-    decays_first = direction_rule is not None and bool(list_sgd_groups([optimizer])) and moves_decay(parts)
+    may_move = bool(list_sgd_groups([optimizer])) or "clip_grad_norm" in parts.run.optimizer
+    precedes_momentum = direction_rule is not None and may_move and moves_decay(parts)
     resets = _list_resets(parts.strategy, steps)
     with global_stream(generator(seed, 0, "model")):
         for step in range(1, steps + 1):
@@ -66,23 +67,18 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
             if sarah is not None:
                 with global_stream(draws):  # both gradients of a difference have the same sample
                     sarah.replace_gradients(samples, full_batch=full_batch)
-            decaying = list_sgd_groups([optimizer]) if decays_first else []
-            _add_weight_decay(decaying)
+            decaying = []
+            if precedes_momentum:
+                decaying = list_sgd_groups([optimizer])
+                _clip_gradients(parts, model)
+                _add_weight_decay(decaying)
             if direction_rule is not None:
                 _replace_gradients(_list_shared(parts, model), direction_rule, states)
             direction_rule = parts.claims.single_node_update
             closure = _Closure(parts, model, backward, first_pass, float(loss)) if first_pass else None
-            _clip_gradients(parts, model)
-            if not needs_closure(optimizer):
-                try:
-                    with suspend_decay(decaying):
-                        optimizer.step()
-                except Exception:
-                    if closure is None:
-                        raise
-                    vars(optimizer)["needs_closure"] = True
-            if needs_closure(optimizer):
-                optimizer.step(closure)
+            if not precedes_momentum:
+                _clip_gradients(parts, model)
+            _step_optimizer(optimizer, closure, decaying)
             if outer is not None:
                 outer.after_step(step)
             if scheduler is not None and (parts.schedule_every == "step" or step % epoch == 0):
@@ -90,6 +86,20 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
     if has_train_eval_modes(optimizer):
         optimizer.eval()
     return torch.cat([p.detach().reshape(-1) for p in list_trainable_parameters(model)]).numpy()
+
+
+def _step_optimizer(optimizer: Any, closure: _Closure | None, decaying: Sequence[Group]) -> None:
+    """Steps without the decay of these groups. An optimizer that fails without a closure gets one from now on."""
+    if not needs_closure(optimizer):
+        try:
+            with suspend_decay(decaying):
+                optimizer.step()
+        except Exception:
+            if closure is None:
+                raise
+            vars(optimizer)["needs_closure"] = True
+    if needs_closure(optimizer):
+        optimizer.step(closure)
 
 
 def _add_weight_decay(groups: Sequence[Group]) -> None:

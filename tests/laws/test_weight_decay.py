@@ -165,14 +165,35 @@ def test_own_loop_on_two_ranks_with_a_subclass_and_a_parameter_that_one_rank_use
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["DmSGD", "DecentLaM"])
-def test_order_is_decay_momentum_clipping(strategy):
+def test_order_is_clipping_decay_momentum(strategy):
     x = 0.0
     buffer = 0.0
     for _ in range(12):
-        buffer = 0.9 * buffer + (x - 2) + 3 * x
-        x -= 0.1 * buffer * min(1, 2.5 / (2**0.5 * abs(buffer) + 1e-6))
+        buffer = 0.9 * buffer + (x - 2) * min(1, 2.5 / (2**0.5 * abs(x - 2) + 1e-6)) + 3 * x
+        x -= 0.1 * buffer
     rows, _ = minimize(strategy, 12, weight_decay=3.0, overrides={"optimizer.clip_grad_norm": 2.5})
     np.testing.assert_allclose(rows, x, rtol=1e-12)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        pytest.param({"engine": "stacked"}, marks=pytest.mark.slow),
+        pytest.param({"personal": ["2.*"]}, marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
+def test_clipped_momentum_of_the_strategy_equals_that_of_the_optimizer(options):
+    model = nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 3)).double()
+    inputs = torch.randn(48, 4, dtype=torch.float64)
+    train = partial(gs.train, model, (inputs, inputs[:, :3].argmax(1)), nodes=3, steps=6, batch_size=4, **options)
+    # Personal parameters take plain steps, so only a run without momentum can be compared.
+    momentum = 0.0 if "personal" in options else 0.9
+    sgd = partial(torch.optim.SGD, lr=0.1, weight_decay=0.1)
+    own = train(strategy=DmSGD(momentum), optimizer=sgd, clip_grad_norm=0.2)
+    plain = train(optimizer=partial(sgd, momentum=momentum), clip_grad_norm=0.2)
+    np.testing.assert_allclose(own.runs[0].parameters(), plain.runs[0].parameters(), rtol=1e-10)
 
 
 class Smoothed(DmSGD):

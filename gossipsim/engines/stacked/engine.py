@@ -210,6 +210,13 @@ class StackedEngine(Engine):
         self._losses[:, 2] = self._context.finiteness.since
         return torch.from_numpy(self._losses)
 
+    def clip_gradients(self, rows: Sequence[int], G: torch.Tensor) -> None:
+        self._require_all_nodes(rows)
+        views = self._context.layout.stacked_views(G)
+        for view, clipped in zip(views, self._context.clipping.clip_stacked(views), strict=True):
+            assert clipped is not None
+            view.copy_(clipped)
+
     def add_weight_decay(self, rows: Sequence[int], G: torch.Tensor) -> None:
         self._require_all_nodes(rows)
         for block in self.blocks:
@@ -454,8 +461,7 @@ class StackedEngine(Engine):
         self._context.finiteness.mark_non_finite(rows, cause)
 
     def _clip_and_step(self, block: Block, gradients: Gradients) -> None:
-        if (max_norm := self._context.config.clip_grad_norm) is not None:
-            gradients = _clip_gradients(gradients, max_norm)
+        gradients = self._context.clipping.clip_stacked(gradients)
         present = [gradient for gradient in gradients if gradient is not None] if self._needs_finite else []
         X = self._context.X[block.slice]
         if not present or (not X.is_cuda and is_finite(present)):
@@ -620,13 +626,6 @@ def _describe_shared_state(tree: Tree) -> Hashable:
     counters = [[key, *(entries.get(name) for name in SHARED_COUNTERS)] for key, entries in states.items()]
     groups = tree["optimizer"].get("groups")
     return describe_value([buffers, counters, groups, tree.get("unused"), tree["batch"] is None])
-
-
-def _clip_gradients(gradients: Gradients, max_norm: float) -> Gradients:
-    """Like `clip_grad_norm_` for each node."""
-    norms = torch.stack([g.reshape(len(g), -1).norm(dim=1) for g in gradients if g is not None]).norm(dim=0)
-    factors = (max_norm / (norms + 1e-6)).clamp(max=1)
-    return [None if g is None else g * factors.view(-1, *[1] * (g.dim() - 1)) for g in gradients]
 
 
 def get_block_bytes(device: torch.device) -> int:

@@ -38,6 +38,7 @@ Arguments = Mapping[str, str]
 ARGUMENTS: Arguments = {
     "task": "train",
     "task.params": "",
+    "optimizer.clip_grad_norm": "clip_grad_norm",
     "optimizer.schedule": "schedule",
     "optimizer.schedule.every": "schedule_every",
     "network": "",

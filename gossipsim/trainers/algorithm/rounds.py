@@ -201,6 +201,14 @@ class RoundRunner:
                     "give your wrapper of the nodes the method nodes.move_decay",
                 )
             )
+        if "hidden move_decay" in self.mix.used and self.nodes.config.clip_grad_norm is not None:
+            warnings.append(
+                WarningText(
+                    "weight-decay",
+                    f"clip_grad_norm limits the momentum of {self.name} instead of the gradient; "
+                    "give your wrapper of the nodes the method nodes.move_decay",
+                )
+            )
         return warnings
 
     def gather_warnings(self) -> list[str]:
