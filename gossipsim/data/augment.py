@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from gossipsim.data.vision_transforms import adapt_transform, is_torchvision_transform
 from gossipsim.spec.ranges import NonNegativeInt, Positive, PositiveInt, Probability
 from gossipsim.spec.signature import checked
 
@@ -116,7 +117,8 @@ class Augmentation:
     """Applies several augmentations in order.
 
     Args:
-        steps: Callables (batch, generator) -> batch, or objects with a method `with_targets`, like :class:`Mixup`.
+        steps: Callables (batch, generator) -> batch, objects with a method `with_targets`, like :class:`Mixup`, or
+            transforms of torchvision.
 
     Attributes:
         mixes_targets: Whether targets change, too.
@@ -133,7 +135,8 @@ class Augmentation:
                 example = '{"class": "gossipsim.data.RandomFlip"}'
                 raise ValueError(f"augment must be callable, such as {example}, or a list of them; got {step}")
         self.steps = [step() if isinstance(step, type) else step for step in steps]
-        self.mixes_targets = any(hasattr(step, "with_targets") for step in self.steps)
+        self._calls = [adapt_transform(step) if is_torchvision_transform(step) else step for step in self.steps]
+        self.mixes_targets = any(hasattr(step, "with_targets") for step in self._calls)
         self.custom = any(not type(step).__module__.startswith("gossipsim.data.") for step in self.steps)
         self.takes_many_nodes = not (self.custom or self.mixes_targets)
 
@@ -144,7 +147,7 @@ class Augmentation:
 
     def __call__(self, batch: Tensor, targets: Tensor, classes: int, generator: Generators) -> tuple[Tensor, Tensor]:
         """The new inputs and targets. Class indices that are mixed become probabilities (batch, classes)."""
-        for step in self.steps:
+        for step in self._calls:
             if not hasattr(step, "with_targets"):
                 batch = step(batch, generator)
                 continue
@@ -152,6 +155,32 @@ class Augmentation:
                 targets = functional.one_hot(targets, classes).to(batch.dtype)
             batch, targets = step.with_targets(batch, targets, generator)
         return batch, targets
+
+    def transform_loaded(self, batch: Any, classes: int, generator: torch.Generator) -> Any:
+        """A batch of a `training_step` or `collate` with new inputs: the batch itself, or its first entry.
+
+        Raises:
+            ValueError: The inputs are not a tensor, or there are no targets to mix.
+        """
+        parts = list(batch) if isinstance(batch, tuple | list) else [batch]
+        if not (parts and isinstance(parts[0], Tensor)):
+            raise ValueError(
+                "augment needs a batch that is a tensor, or whose first entry is one, but training_step, collate, "
+                f"tokenizer or the model's own loss gets a {type(batch).__name__} without one; augment the samples in "
+                "the data set or in training_step instead"
+            )
+        if not self.mixes_targets:
+            parts[0], _ = self(parts[0], parts[0], classes, generator)
+        elif len(parts) == 2 and isinstance(parts[1], Tensor):
+            parts[:] = self(parts[0], parts[1], classes, generator)
+        else:
+            raise ValueError("augment mixes targets, so training_step must get a pair (inputs, targets) of tensors")
+        if isinstance(batch, Tensor):
+            return parts[0]
+        return getattr(batch, "_make", type(batch))(parts)
+
+
+NO_AUGMENTATION = Augmentation(())
 
 
 def _draw_per_image(draw: Callable[..., Tensor], count: int, batch: Tensor, generator: Generators) -> Tensor:

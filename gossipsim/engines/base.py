@@ -22,7 +22,7 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from gossipsim.data.augment import Augmentation
+from gossipsim.data.augment import NO_AUGMENTATION, Augmentation
 from gossipsim.data.batches import Batches
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
@@ -36,7 +36,8 @@ from gossipsim.engines.norm_clipping import NormClipping
 from gossipsim.engines.queries import Query
 from gossipsim.engines.reading import BatchReader
 from gossipsim.engines.tracing.watch import TraceWatch
-from gossipsim.utils.streams import NonTorchRngs, draw_seed, redirect_all_rngs
+from gossipsim.tasks.batches import convert_batch
+from gossipsim.utils.streams import NonTorchRngs, draw_seed, generator, redirect_all_rngs
 from gossipsim.utils.trees import Tree
 
 if TYPE_CHECKING:
@@ -122,6 +123,18 @@ class Engine(ABC):
 
     def clip_gradients(self, rows: Sequence[int], G: torch.Tensor) -> None:  # noqa: B027  it may have no optimizers
         """Clips these nodes' rows of G (n, d) in place, as :meth:`step` would."""
+
+    def iter_optimizers(self, rows: Sequence[int]) -> Iterator[OptimizedRows]:
+        """The optimizers of these nodes, with their present states."""
+        return iter(())
+
+    def run_repeatably(self, operation: Callable[[], None], out: torch.Tensor) -> None:
+        """Runs an operation on the optimizers, which fills `out`. An engine that replays a round only fills `out`."""
+        operation()
+
+    def count_batch_samples(self, rows: Sequence[int]) -> int:
+        """The samples in the batches that :meth:`draw_batches` has drawn for these nodes."""
+        raise NotImplementedError
 
     def list_decaying_groups(self) -> list[Group]:
         """The parameter groups of SGD that have a weight decay."""
@@ -234,6 +247,18 @@ class Engine(ABC):
 
     def stop_compiling(self) -> None:  # noqa: B027  most engines have nothing to do
         """Makes individual nodes continue as in the plain loop, with the same models and optimizers."""
+
+
+class OptimizedRows(NamedTuple):
+    """An optimizer, and its parameters in the order of a row.
+
+    Attributes:
+        rows: The position of its node, or the slice of the nodes whose parameters are stacked.
+    """
+
+    optimizer: torch.optim.Optimizer
+    parameters: Sequence[torch.Tensor]
+    rows: int | slice
 
 
 class PassState(NamedTuple):
@@ -378,7 +403,7 @@ class EngineContext:
 
     def augment_batch(self, inputs: torch.Tensor, targets: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Applies the augmentation with the random streams of the k-th node."""
-        if not self.augment.steps:
+        if not self.augment.steps or Problem(self.task).loads_batches:  # see `load_training_batch`
             return inputs, targets
         if not self.augment.custom:
             return self.augment(inputs, targets, self.task.num_classes, self.streams.of("augment", k))
@@ -395,13 +420,42 @@ def try_forward_pass(task: Any, model: nn.Module, inputs: torch.Tensor, targets:
         model(inputs)
 
 
+def load_training_batch(
+    task: Any, augment: Augmentation, index: torch.Tensor, seed: int, device: torch.device, drawn: Any = None
+) -> Any:
+    """The augmented batch of a task that loads its batches. The seed decides all draws, so every pass sees the same.
+
+    Args:
+        drawn: The samples, if a worker has loaded them.
+    """
+    batch = task.draw(index.cpu(), seed) if drawn is None else drawn
+    if device.type != "cpu":
+        batch = convert_batch(batch, device, None)
+    if not augment.steps:
+        return batch
+    with redirect_all_rngs(generator(seed, None, "global augment")) if augment.custom else nullcontext():
+        return augment.transform_loaded(batch, task.num_classes, generator(seed, None, "augment"))
+
+
 def compute_loss(
-    task: Any, loss_fn: Callable[..., Any] | None, model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor
+    task: Any,
+    loss_fn: Callable[..., Any] | None,
+    model: nn.Module,
+    inputs: torch.Tensor,
+    targets: torch.Tensor,
+    augment: Augmentation = NO_AUGMENTATION,
+    drawn: Any = None,
 ) -> torch.Tensor:
-    """The loss on a batch from :meth:`~gossipsim.data.splits.Split.read_batch`. `loss_fn` overrides the task's loss."""
+    """The loss on a batch from :meth:`~gossipsim.data.splits.Split.read_batch`. `loss_fn` overrides the task's loss.
+
+    Args:
+        augment, drawn: Only for a task that loads its batches; see :func:`load_training_batch`.
+    """
     if Problem(task).loads_batches:
         # The inputs are only the indices of the samples, and the targets are the seeds of their transforms.
-        return cast(torch.Tensor, task.batch_loss(model, inputs.cpu(), int(targets[0])))
+        seed = int(targets[0])
+        batch = load_training_batch(task, augment, inputs, seed, next(model.parameters()).device, drawn)
+        return cast(torch.Tensor, task.batch_loss(model, inputs.cpu(), seed, batch))
     loss_fn = loss_fn or task.loss_fn
     return cast(torch.Tensor, loss_fn(model(inputs), targets))
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from operator import attrgetter
@@ -27,9 +27,18 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from gossipsim.data.augment import NO_AUGMENTATION
 from gossipsim.data.problem import Problem
 from gossipsim.engines.accumulation import LossTerm, accumulate_micro_batches, join_outputs
-from gossipsim.engines.base import Engine, EngineContext, PassState, compute_loss, fill_learning_rates
+from gossipsim.engines.base import (
+    Engine,
+    EngineContext,
+    OptimizedRows,
+    PassState,
+    compute_loss,
+    fill_learning_rates,
+    load_training_batch,
+)
 from gossipsim.engines.decay import add_decay, list_sgd_groups
 from gossipsim.engines.finiteness import Cause, is_finite, mask_non_finite, needs_finite_gradients
 from gossipsim.engines.first_step import (
@@ -39,6 +48,7 @@ from gossipsim.engines.first_step import (
     save_optimizer,
     watch_step,
 )
+from gossipsim.engines.function_calls import FunctionCall, copy_tensors, require_scalar_loss
 from gossipsim.engines.layout import aligned, allocate_zero_rows
 from gossipsim.engines.master_weights import MasterWeightsCheck
 from gossipsim.engines.node import (
@@ -70,7 +80,7 @@ class LoopEngine(Engine):
         nodes.grad                             compute_gradients
         nodes.apply                            step
         nodes.descend                          descend, for a gradient with its step
-        nodes.loss, nodes.hvp, other samples   answer
+        nodes.loss, nodes.hvp, nodes.forward   answer, also for gradients of other samples and losses
     """
 
     name = "loop"
@@ -213,11 +223,15 @@ class LoopEngine(Engine):
 
     def _write_gradient(self, k: int, out: torch.Tensor) -> None:
         """Writes the node's gradient on its batch into `out` (d,)."""
+        self._collect_gradient(k, partial(self._backpropagate, k), out)
+
+    def _collect_gradient(self, k: int, backpropagate: Callable[[], None], out: torch.Tensor) -> None:
+        """Writes the gradient that a backward pass leaves in the node's parameters into `out` (d,)."""
         node = self._nodes[k]
         context = self._context
         for p in node.parameters:
             p.grad = None  # autograd would add to it
-        self._backpropagate(k)
+        backpropagate()
 
         # A row cannot represent a missing gradient. Write zeros, and list the parameter in `unused` for the step.
         node.unused = []
@@ -236,9 +250,12 @@ class LoopEngine(Engine):
 
     def _backpropagate(self, k: int) -> None:
         """Adds the node's gradient on its batch to `p.grad`, and records the loss."""
+        self._backpropagate_terms(k, self._compute_loss_terms(k))
+
+    def _backpropagate_terms(self, k: int, terms: Iterable[LossTerm]) -> None:
         context = self._context
         total_loss = 0.0
-        for tensors, gradients, loss in self._compute_loss_terms(k):
+        for tensors, gradients, loss in terms:
             if context.config.user_code:  # its hooks and autograd functions may draw random numbers
                 with global_stream(context.streams.of("model", k)):
                     torch.autograd.backward(tensors, gradients)
@@ -291,13 +308,9 @@ class LoopEngine(Engine):
         """The training loss of a batch or a micro-batch, with the regularizer."""
         context = self._context
         task: Any = self._tasks.get(id(model), context.task)
-        loss: torch.Tensor
-        if context.reader.loaded:
-            # A worker has loaded the samples. They are used only once, because a `training_step` may change them.
-            seed = int(targets[0])
-            loss = task.batch_loss(model, inputs, seed, context.reader.loaded.pop(seed, None))
-        else:
-            loss = compute_loss(task, context.config.loss, model, inputs, targets)
+        # Samples that a worker has loaded are used only once, because a `training_step` may change them.
+        drawn = context.reader.loaded.pop(int(targets[0]), None) if context.reader.loaded else None
+        loss = compute_loss(task, context.config.loss, model, inputs, targets, context.augment, drawn)
         if context.regularizer is not None:
             loss = loss + context.regularizer(model)
         return loss
@@ -315,6 +328,9 @@ class LoopEngine(Engine):
         note_progress()
         self.gradient_evals += 1
         self.sample_gradients += self._count_samples(k)
+
+    def count_batch_samples(self, rows: Sequence[int]) -> int:
+        return sum(map(self._count_samples, rows))
 
     def _count_samples(self, k: int) -> int:
         """The number of samples in the node's last gradient."""
@@ -378,6 +394,10 @@ class LoopEngine(Engine):
         self._step_if_finite(k)
         for p in node.parameters:
             p.grad = None  # frees the memory before the next backward pass
+
+    def iter_optimizers(self, rows: Sequence[int]) -> Iterator[OptimizedRows]:
+        optimizers = self.optimizers
+        return (OptimizedRows(optimizers[k], self._nodes[k].parameters, k) for k in rows)
 
     def clip_gradients(self, rows: Sequence[int], G: torch.Tensor) -> None:
         for k in rows:
@@ -654,15 +674,34 @@ class LoopEngine(Engine):
     def _answer_node(self, k: int, query: Query, out: torch.Tensor) -> None:
         """Writes one node's answer into `out`, a number or a row (d,)."""
         node = self._nodes[k]
-        is_training = query.data != "val"
-        if query.oracle == "grad" and is_training:
-            self._write_gradient(k, out)
+        with nullcontext() if query.is_training else use_evaluation_mode(node.model):
+            if query.call is not None:
+                self._answer_with_function(k, query, query.call, out)
+            elif query.oracle == "grad" and query.is_training:
+                self._write_gradient(k, out)
+            else:
+                losses = self._compute_plain_losses(k, is_training=query.is_training)
+                self._record_loss(k, differentiate_losses(query, losses, node.parameters, k, out))
+
+    def _answer_with_function(self, k: int, query: Query, call: FunctionCall, out: torch.Tensor) -> None:
+        """Calls a strategy's function for the node. `forward` keeps its result, and `grad` writes its gradient."""
+        node = self._nodes[k]
+        context = self._context
+        assert node.batch is not None
+        batch: Any = node.batch
+        if Problem(context.task).loads_batches:
+            index, seeds = node.batch
+            augment = NO_AUGMENTATION if query.data == "val" else context.augment
+            batch = load_training_batch(context.task, augment, index, int(seeds[0]), context.X.device)
+        with torch.set_grad_enabled(query.oracle == "grad"):
+            result = LoopEngine._call_as_node(self, k, call.evaluate, k, node.model, batch)  # with PyTorch's kernels
+        if query.oracle == "forward":
+            call.results[k] = copy_tensors(result)  # it may be a view of a row, a buffer or the batch
             return
-        mode = nullcontext() if is_training else use_evaluation_mode(node.model)
-        with mode:
-            losses = self._compute_plain_losses(k, is_training=is_training)
-            loss = differentiate_losses(query, losses, node.parameters, k, out)
-            self._record_loss(k, loss)
+        loss = require_scalar_loss(result)
+        if not loss.requires_grad:  # a constant, such as a term for which the batch has no samples
+            loss = loss.detach().requires_grad_()
+        self._collect_gradient(k, partial(self._backpropagate_terms, k, [LossTerm([loss], None, loss)]), out)
 
     def _compute_plain_losses(self, k: int, *, is_training: bool) -> Iterator[Tensor]:
         """The terms of the loss of the node's batch, with PyTorch's own kernels, which have second derivatives."""

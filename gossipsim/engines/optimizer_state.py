@@ -97,16 +97,14 @@ def starts_without_state(optimizer: torch.optim.Optimizer) -> bool:
 
 def clear_optimizer(optimizer: torch.optim.Optimizer) -> None:
     """Drops the state of all parameters, also in the optimizers that this one wraps or lists as `members`."""
-    for member in getattr(optimizer, "members", [optimizer]):
-        if isinstance(member, torch.optim.Adagrad):  # only its constructor creates the state
-            for entries in member.state.values():
+    for holder in list_state_holders(optimizer):
+        if isinstance(holder, torch.optim.Adagrad):  # only its constructor creates the state
+            for entries in holder.state.values():
                 entries["step"].zero_()
-                entries["sum"].fill_(member.defaults["initial_accumulator_value"])
+                entries["sum"].fill_(holder.defaults["initial_accumulator_value"])
         else:
-            with _keep_step_counts(member):
-                member.state.clear()
-        for inner in _find_inner_optimizers(member).values():
-            clear_optimizer(inner)
+            with _keep_step_counts(holder):
+                holder.state.clear()
 
 
 def renew_optimizer(optimizer: torch.optim.Optimizer, new: torch.optim.Optimizer) -> None:
@@ -176,6 +174,16 @@ def is_further_state(name: str, value: object) -> bool:
 def is_further_setting(name: str, value: object) -> bool:
     """:func:`is_further_state` for an entry of a parameter group, such as its feasible set."""
     return name != "params" and is_further_state(name, value)
+
+
+def list_state_holders(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
+    """The optimizer or its `members`, each followed by the optimizers that it wraps."""
+    holders = []
+    for member in getattr(optimizer, "members", [optimizer]):
+        holders.append(member)
+        for inner in _find_inner_optimizers(member).values():
+            holders += list_state_holders(inner)
+    return holders
 
 
 def _find_inner_optimizers(optimizer: torch.optim.Optimizer) -> dict[str, torch.optim.Optimizer]:

@@ -11,9 +11,11 @@ from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from gossipsim.data.splits import Batch
+from gossipsim.engines.function_calls import FunctionCall
 from gossipsim.engines.model_state import copy_state
 from gossipsim.utils.torch_private import get_buffer_slots
 
+Oracle = Literal["loss", "grad", "hvp", "forward"]
 Data = Literal["batch", "shard", "val"]
 
 CHOSEN: Final = "chosen"
@@ -21,21 +23,28 @@ CHOSEN: Final = "chosen"
 
 
 class Query(NamedTuple):
-    """A call of `nodes.loss`, `nodes.grad` or `nodes.hvp`.
+    """A call of `nodes.loss`, `nodes.grad`, `nodes.hvp` or `nodes.forward`.
 
     Attributes:
         points: The rows (n, d) at which to evaluate, each aligned in memory.
         directions: The rows (n, d) that the Hessians multiply, for "hvp".
         read_samples: Returns the samples of the k-th node. None: its batch.
         positions: Of the chosen samples in each node's shard, (n, b).
+        call: The strategy's function: for "forward", and for "grad" in place of the task's loss.
     """
 
-    oracle: Literal["loss", "grad", "hvp"]
+    oracle: Oracle
     data: Data | Literal["chosen"]
     points: Tensor
     directions: Tensor | None = None
     read_samples: Callable[[int], Batch] | None = None
     positions: Tensor | None = None
+    call: FunctionCall | None = None
+
+    @property
+    def is_training(self) -> bool:
+        """Whether the model is in training mode."""
+        return self.data != "val" and (self.call is None or self.call.is_training)
 
     @property
     def width(self) -> int:

@@ -6,16 +6,21 @@ line searches end, and the nodes drift apart as they do on real data.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from gossipsim.engines.base import Engine, EngineContext, PassState
+from gossipsim.data.problem import Problem
+from gossipsim.engines.base import Engine, EngineContext, PassState, load_training_batch
+from gossipsim.engines.function_calls import copy_tensors
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import Node
 from gossipsim.engines.queries import Query
+from gossipsim.engines.reading import cast_tensor
 from gossipsim.utils.streams import generator
+from gossipsim.utils.torch_private import pytree
 from gossipsim.utils.trees import Tree
 
 LEARNING_RATE = 0.01
@@ -38,6 +43,7 @@ class RowsRehearsal(Engine):
         self._X = context.X
         self._centers = _draw_centers(context.X)
         self._batch_sizes = _BatchSizes(context)
+        self._outputs = _RepeatedOutputs(context, self._batch_sizes)
         self.gradient_evals = 0
         self.steps = 0
         self.optimizers = []
@@ -80,8 +86,13 @@ class RowsRehearsal(Engine):
         return slice(None) if len(rows) == len(self._X) else list(rows)
 
     def answer(self, rows: Sequence[int], query: Query, out: Tensor) -> None:
-        if not out.is_meta:
+        if query.oracle == "forward":
+            self._outputs.answer(rows, query)
+        elif not out.is_meta:
             _answer(self._centers, list(rows), query, out)
+
+    def count_batch_samples(self, rows: Sequence[int]) -> int:
+        return self._batch_sizes.count(rows)
 
     def losses(self) -> Tensor:
         return self._X.new_zeros(len(self._X), 3, dtype=torch.float64)
@@ -92,6 +103,7 @@ class RowsRehearsal(Engine):
 
     def forget_batches(self, rows: Sequence[int]) -> None:
         self._batch_sizes.forget(rows)
+        self._outputs.calls_in_step = 0
 
     def draw_batches(self, rows: Sequence[int]) -> None:
         pass
@@ -122,10 +134,12 @@ class OptimizersRehearsal(LoopEngine):
         super().__init__(context)
         self._centers = _draw_centers(context.X)
         self._batch_sizes = _BatchSizes(context)
+        self._outputs = _RepeatedOutputs(context, self._batch_sizes)
 
     def forget_batches(self, rows: Sequence[int]) -> None:
         super().forget_batches(rows)
         self._batch_sizes.forget(rows)
+        self._outputs.calls_in_step = 0
 
     def _count_samples(self, k: int) -> int:
         return self._batch_sizes.count([k])
@@ -134,7 +148,10 @@ class OptimizersRehearsal(LoopEngine):
         pass
 
     def answer(self, rows: Sequence[int], query: Query, out: Tensor) -> None:
-        _answer(self._centers, list(rows), query, out)
+        if query.oracle == "forward":
+            self._outputs.answer(rows, query)
+        else:
+            _answer(self._centers, list(rows), query, out)
 
     def _backpropagate(self, k: int) -> None:
         loss = 0.0
@@ -164,6 +181,47 @@ class _BatchSizes:
     def forget(self, rows: Sequence[int]) -> None:
         for k in rows if self._drawn else ():
             self._drawn.pop(k, None)
+
+
+class _RepeatedOutputs:
+    """Results for `nodes.forward`, whose sizes decide the traffic if a strategy sends them.
+
+    The function runs once on the initial model, for each place in a step and each size of its inputs.
+    """
+
+    def __init__(self, context: EngineContext, batch_sizes: _BatchSizes) -> None:
+        self._context = context
+        self._batch_sizes = batch_sizes
+        self._results: dict[Hashable, Any] = {}
+        self.calls_in_step = 0
+
+    def answer(self, rows: Sequence[int], query: Query) -> None:
+        call = query.call
+        assert call is not None
+        self.calls_in_step += 1
+        for k in rows:
+            samples = self._batch_sizes.count([k]) if query.read_samples is None else len(query.read_samples(k)[1])
+            entries = call.list_entries(k)
+            shapes = tuple(leaf.shape for leaf in pytree.tree_leaves(entries) if isinstance(leaf, Tensor))
+            key = getattr(call.function, "__code__", None), self.calls_in_step, samples, shapes
+            if key not in self._results:
+                self._results[key] = self._call(call.function, samples, entries)
+            call.results[k] = copy_tensors(self._results[key])
+
+    @torch.no_grad()
+    def _call(self, function: Callable[..., Any], samples: int, entries: list[Any]) -> Any:
+        context = self._context
+        cpu = torch.device("cpu")
+        batch: Any = context.load_batch(torch.arange(samples) % len(context.train), 0)
+        if Problem(context.task).loads_batches:
+            batch = load_training_batch(context.task, context.augment, batch[0], 0, cpu)
+        else:
+            batch = tuple(cast_tensor(values, cpu, context.X.dtype) for values in batch)
+        if context.X.is_meta:
+            entries = pytree.tree_map_only(Tensor, lambda entry: torch.zeros(entry.shape, dtype=entry.dtype), entries)
+        with context.config.casting(cpu):
+            result = function(context.config.initial_model(0), batch, *entries)
+        return pytree.tree_map_only(Tensor, lambda value: value.to(context.X.device), result)
 
 
 def _draw_centers(X: Tensor) -> Tensor:

@@ -23,7 +23,7 @@ from gossipsim.engines.optimizer_state import (
     starts_without_state,
 )
 from gossipsim.engines.supervisor import Choice, EngineSupervisor
-from gossipsim.nodes.buffers import find_changing_buffers, list_running_statistics, view_as_real
+from gossipsim.nodes.buffers import fill_buffers, find_changing_buffers, list_running_statistics, view_as_real
 from gossipsim.utils.equal_work import share_equal_work
 from gossipsim.utils.streams import seeded, stream_key
 from gossipsim.world import World
@@ -126,6 +126,13 @@ class HostedModels:
     def buffer_bytes(self) -> int:
         """The size of :attr:`shared_buffers` in a message."""
         return sum(value.nbytes for value in self._initial_buffers)
+
+    def write_model_buffers(self, B: torch.Tensor, k: int, model: torch.nn.Module) -> None:
+        """Sets the :attr:`shared_buffers` of the k-th node's model to its row of B (n, b)."""
+        if self.shared_buffers:
+            fill_buffers(
+                [list(map(model.get_buffer, self.shared_buffers))], self.buffer_sizes, B[k : k + 1], self.context.X
+            )
 
     @cached_property
     def _initial_buffers(self) -> list[torch.Tensor]:

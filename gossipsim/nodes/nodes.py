@@ -40,8 +40,9 @@ from gossipsim.engines.base import Engine, EngineContext
 from gossipsim.engines.blow_up import BlowUpGuard
 from gossipsim.engines.decay import SUSPENDED, suspend_decay
 from gossipsim.engines.finiteness import Finiteness
+from gossipsim.engines.function_calls import FunctionCall
 from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams
-from gossipsim.engines.queries import Data
+from gossipsim.engines.queries import Data, Query
 from gossipsim.engines.reading import BatchReader
 from gossipsim.engines.supervisor import EngineSupervisor
 from gossipsim.engines.tracing.watch import TraceWatch
@@ -52,6 +53,7 @@ from gossipsim.nodes.buffers import fill_buffers, read_rows
 from gossipsim.nodes.hosted import HostedModels
 from gossipsim.nodes.kept import KeptState, Records
 from gossipsim.nodes.objective import COUNTED_ORACLES, ObjectiveOracles
+from gossipsim.nodes.optimizer_rows import OptimizerRows
 from gossipsim.nodes.resumable import StateSaver
 from gossipsim.nodes.sample import StepSample
 from gossipsim.nodes.step_copies import StepCopies
@@ -114,6 +116,7 @@ class Nodes:
         self._ledger = StepLedger(self._models)
         self._kept = KeptState(context.X)
         self._states = StateSaver(self._models, self._ledger, self._kept)
+        self._optimizer_rows = OptimizerRows(self._models)
         self.encoder = Encoder(world)
 
         self.world = world
@@ -153,7 +156,13 @@ class Nodes:
         return self.oracles.sets
 
     def grad(
-        self, at: torch.Tensor | None = None, data: Data | torch.Tensor = "batch", *, per_sample: bool = False
+        self,
+        at: torch.Tensor | None = None,
+        data: Data | torch.Tensor = "batch",
+        *,
+        per_sample: bool = False,
+        loss: Callable[..., torch.Tensor] | None = None,
+        args: Sequence[Any] = (),
     ) -> torch.Tensor:
         """One stochastic gradient per hosted node, as a new matrix (n, d). Counts as `gradient_evals`.
 
@@ -168,21 +177,43 @@ class Nodes:
             at: Rows (n, d) at which to evaluate. Default: X.
             data: "batch", "shard", "val" or positions (n, b); see :meth:`loss`.
             per_sample: Return the gradient of each sample at the positions, (n, b, d), instead of their mean.
+            loss: A function `loss(model, batch, *entries)` to differentiate instead of the training loss, as in
+                :meth:`forward`. It replaces the task's `regularizer` and `label_smoothing`, too. Evaluations still use
+                the task's loss.
+            args: The further arguments of `loss`, each a matrix or a list with one entry per hosted node.
 
         Raises:
-            ValueError: As for :meth:`loss`, unless `data` is "batch". `per_sample` is set without positions.
+            ValueError: As for :meth:`loss`, unless `data` is "batch". With `loss`, as for :meth:`forward`.
+                `per_sample` is set without positions, or `args` without `loss`.
         """
         ledger = self._ledger
         if per_sample and isinstance(data, str):
             raise ValueError("grad: per_sample needs the positions of the samples; pass them as data, (n, b)")
+        if not isinstance(args, tuple | list) or (args and loss is None):
+            raise ValueError("grad: args must be a tuple with the further arguments of loss, as in args=(features,)")
+        call = None if loss is None else FunctionCall(loss, args)
         if not isinstance(data, str) or data != "batch":
-            return ledger.answer(ledger.objective.build_query("grad", data, at), per_sample=per_sample)
+            return ledger.answer(ledger.objective.build_query("grad", data, at, call=call), per_sample=per_sample)
+        if call is not None:
+            return self._differentiate_function(ledger.objective.build_query("grad", data, at, call=call))
         ledger.open_step()
         ledger.count_pass("grad", "batch")
         rows = ledger.list_acting_rows()
         is_complete = len(rows) == len(self)  # the engine then writes every entry
         G = torch.empty_like(self.X) if is_complete else torch.zeros_like(self.X)
         ledger.sample.compute_gradients(rows, at, G, self.keeps_loss(self.step + 1))
+        self._models.context.finiteness.origins.check_gradients(G)
+        return G
+
+    def _differentiate_function(self, query: Query) -> torch.Tensor:
+        ledger = self._ledger
+        self._models.supervisor.require_individual_nodes()  # each node's loss may leave other parameters unused
+        ledger.open_step()
+        ledger.count_pass("grad", "batch", has_function=True)
+        rows = ledger.list_acting_rows()
+        G = torch.zeros_like(self.X)
+        ledger.sample.differentiate_function(rows, query, G)
+        ledger.objective.count(query, rows, self.engine)
         self._models.context.finiteness.origins.check_gradients(G)
         return G
 
@@ -203,6 +234,7 @@ class Nodes:
         ledger.sample.settle(rows, self.round)
         with self._models.share_factorizations(G):
             self._models.supervisor.call_engine(partial(self._step_engine, G), rows)
+        self._optimizer_rows.note_step(rows)
         ledger.clock.note_apply()
         self.end_step()
 
@@ -230,6 +262,7 @@ class Nodes:
         keeps_loss = self.keeps_loss(ledger.clock.step + 1)
         self._models.supervisor.call_engine(lambda engine, left: engine.descend(left, keeps_loss), rows)
         ledger.hides_gradients = True
+        self._optimizer_rows.note_step(rows)
         ledger.clock.note_apply()
         self.end_step()
 
@@ -341,6 +374,42 @@ class Nodes:
                 Under `Decentralized`: `data` is not "batch", or the step has no closure that returns the loss.
         """
         return self._ledger.answer(self.objective.build_query("loss", data, at))
+
+    def forward(
+        self,
+        function: Callable[..., Any],
+        *args: Any,
+        at: torch.Tensor | None = None,
+        buffers: torch.Tensor | None = None,
+        data: Data | torch.Tensor = "batch",
+        train: bool = True,
+    ) -> list[Any]:
+        """`function(model, batch, *entries)` for each hosted node, without gradients. Counts as `function_evals`.
+
+        The batch is the step's augmented `(inputs, targets)`, or what a `training_step` would get. Like :meth:`loss`,
+        the call repeats the step's random draws and changes no state.
+
+        Args:
+            args: Further arguments, each a matrix or a list with one entry per hosted node. A node gets its entries.
+            at: Rows (n, d) at which to evaluate. Default: X.
+            buffers: Rows (n, b) of :meth:`read_buffers` to evaluate with, such as those that belong to `at`.
+            data: "batch", "shard", "val" or positions; see :meth:`loss`.
+            train: False selects evaluation mode, as "val" does.
+
+        Returns:
+            A list with the result of each hosted node, whose tensors are copies. None for nodes that do not take part.
+
+        Raises:
+            ValueError: An argument does not have one entry per hosted node. The run has `privacy` or `accumulate`, or
+                is one of `gs.minimize` or `Decentralized`.
+        """
+        write_buffers = None
+        if buffers is not None:
+            B = self._check_buffers("forward: buffers", buffers).expand(len(self), -1)
+            write_buffers = partial(self._models.write_model_buffers, B)
+        call = FunctionCall(function, args, train, write_buffers)
+        self._ledger.answer(self.objective.build_query("forward", data, at, call=call))
+        return [call.results.get(k) for k in range(len(self))]
 
     def hvp(self, V: torch.Tensor, at: torch.Tensor | None = None, data: Data | torch.Tensor = "batch") -> torch.Tensor:
         """The Hessian of each hosted node's :meth:`loss` times its row of V (n, d), as a new matrix (n, d).
@@ -476,9 +545,7 @@ class Nodes:
         Raises:
             ValueError: B has the wrong shape.
         """
-        shape = (len(self), self.buffer_width)
-        if B.shape not in (shape, shape[1:]):
-            raise ValueError(f"write_buffers: B must be {shape} or {shape[1:]}, not {tuple(B.shape)}")
+        self._check_buffers("write_buffers: B", B)
         if not self.shared_buffers:
             return
         if B.ndim == 2 and not B.is_cuda:  # stacked nodes share their buffers on a CPU
@@ -487,6 +554,40 @@ class Nodes:
             messages = B.expand(len(rows), -1) if B.ndim == 1 else B[rows]
             by_node = self.engine.select_buffers(rows, self.shared_buffers)
             fill_buffers(by_node, self._models.buffer_sizes, messages, self.X)
+
+    def _check_buffers(self, argument: str, B: torch.Tensor) -> torch.Tensor:
+        shape = (len(self), self.buffer_width)
+        if B.shape not in (shape, shape[1:]):
+            raise ValueError(f"{argument} must be {shape} or {shape[1:]}, not {tuple(B.shape)}")
+        return B
+
+    def read_optimizer_state(self, name: str) -> torch.Tensor:
+        """An entry of each hosted node's `optimizer.state`, such as "momentum_buffer" of SGD, as a new matrix (n, d).
+
+        It is zero for parameters without that entry, as before the first step.
+
+        Raises:
+            ValueError: The optimizer has no entry of this name with the shape of its parameter. Before the first step,
+                that step raises the error.
+        """
+        state = torch.zeros_like(self.X)
+        self.engine.run_repeatably(partial(self._optimizer_rows.read, name, state), state)
+        return state
+
+    def write_optimizer_state(self, name: str, rows: torch.Tensor) -> None:
+        """Sets an entry of `optimizer.state` for the nodes that take part: to their rows (n, d), or all to one (d,).
+
+        Parameters for which the optimizer keeps no such entry are skipped. The rest of the state, such as Adam's step
+        count, stays as it is. Before the first step, it gets its initial values.
+
+        Raises:
+            ValueError: `rows` has the wrong shape, or the name is unknown, as in :meth:`read_optimizer_state`.
+        """
+        shape = tuple(self.X.shape)
+        if rows.shape not in (shape, shape[1:]):
+            raise ValueError(f"write_optimizer_state: rows must be {shape} or {shape[1:]}, not {tuple(rows.shape)}")
+        write = partial(self._optimizer_rows.write, name, self._ledger.list_acting_rows(), rows.expand(shape))
+        self.engine.run_repeatably(write, self.X.new_empty(0))
 
     def outer_optimizers(self, make: MakeOptimizer, *, server: bool = False) -> Sequence[RowOptimizer]:
         """Additional optimizers, stored like :meth:`rows`: one for each hosted node.
@@ -510,6 +611,7 @@ class Nodes:
         empties the rest of `optimizer.state`.
         """
         self._models.reset_optimizers(self._ledger.list_acting_rows(), self.round)
+        self._optimizer_rows.has_stepped = False
 
     def split(self, X: torch.Tensor) -> dict[str, torch.Tensor]:
         """The parameters in rows X (n, d), as {name: view (n, *shape)}. Writing to a view changes X.

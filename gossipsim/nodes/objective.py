@@ -1,4 +1,4 @@
-"""The smooth part of a problem as oracles that change no state: `nodes.loss`, `nodes.hvp` and further gradients."""
+"""The smooth part of a problem as oracles that change no state: `nodes.loss`, `hvp`, `forward`, further gradients."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import math
 from collections.abc import Sequence
 from functools import cached_property
-from typing import Literal, get_args
+from typing import get_args
 
 import numpy as np
 import torch
@@ -17,9 +17,11 @@ from gossipsim.data.partition import targets_to_classes
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Batch, Split
 from gossipsim.engines.base import Engine, EngineContext
+from gossipsim.engines.function_calls import FunctionCall
 from gossipsim.engines.layout import aligned
-from gossipsim.engines.queries import CHOSEN, Data, Query
+from gossipsim.engines.queries import CHOSEN, Data, Oracle, Query
 from gossipsim.engines.reading import cast_tensor
+from gossipsim.tasks.functions import FunctionTask
 from gossipsim.utils.streams import generator
 from gossipsim.world import World
 
@@ -40,7 +42,12 @@ class ObjectiveOracles:
         self.counts = np.zeros((len(context.ids), len(COUNTED_ORACLES)), dtype=np.int64)
 
     def build_query(
-        self, oracle: Literal["loss", "grad", "hvp"], data: Data | Tensor, at: Tensor | None, V: Tensor | None = None
+        self,
+        oracle: Oracle,
+        data: Data | Tensor,
+        at: Tensor | None,
+        V: Tensor | None = None,
+        call: FunctionCall | None = None,
     ) -> Query:
         """The query for the arguments of a call. The first one on "val" is collective.
 
@@ -50,20 +57,49 @@ class ObjectiveOracles:
         context = self._context
         if isinstance(data, str) and data not in get_args(Data):
             raise ValueError(f'{oracle}: data must be "batch", "shard", "val" or positions, got {data!r}')
+        operation = f'nodes.{oracle}(data="{data}")' if isinstance(data, str) else f"nodes.{oracle}(data=positions)"
+        if call is not None:
+            operation = "nodes.forward" if oracle == "forward" else "nodes.grad(loss=...)"
+            self._check_call(operation, call)
         if context.config.privacy is not None:
-            argument = f'"{data}"' if isinstance(data, str) else "positions"
             raise ValueError(
-                f"epsilon would be invalid, because nodes.{oracle}(data={argument}) reads samples without clipping and "
-                "noise; use only nodes.grad() on batches, or train without privacy"
+                f"epsilon would be invalid, because {operation} reads samples without clipping and noise; use only "
+                "nodes.grad() on batches, or train without privacy"
             )
         points = context.X if at is None else self._check_rows(oracle, "at", at)
         directions = None if V is None else self._check_rows(oracle, "V", V)
         if not isinstance(data, str):
-            return self.choose_samples(Query(oracle, CHOSEN, points, directions), self._check_positions(oracle, data))
+            query = Query(oracle, CHOSEN, points, directions, call=call)
+            return self.choose_samples(query, self._check_positions(oracle, data))
         if data == "val":
             _ = self._validation  # processes without acting nodes must take part too
         readers = {"batch": None, "shard": self._read_shard, "val": self._read_validation_share}
-        return Query(oracle, data, points, directions, readers[data])
+        return Query(oracle, data, points, directions, readers[data], call=call)
+
+    def _check_call(self, operation: str, call: FunctionCall) -> None:
+        """Raises ValueError if the run cannot call a strategy's function, or if its arguments do not fit."""
+        context = self._context
+        if context.task is None:
+            raise ValueError(f"{operation} needs the batch, which only your own loop has; use gs.train")
+        if isinstance(context.task, FunctionTask):
+            raise ValueError(f"{operation} needs a model and batches, which gs.minimize does not have; use gs.train")
+        if context.config.accumulate > 1:
+            raise ValueError(
+                f"{operation} passes a whole batch to its function, but accumulate divides batches; remove accumulate, "
+                "and lower batch_size if memory is short"
+            )
+        if not callable(call.function):
+            raise ValueError(f"{operation}: expected a function (model, batch, *entries), got {call.function!r}")
+        for index, argument in enumerate(call.args):
+            is_list = isinstance(argument, list | tuple) or (
+                isinstance(argument, Tensor | np.ndarray) and argument.ndim
+            )
+            if not is_list or len(argument) != len(context.ids):
+                given = f"has {len(argument)} entries" if is_list else f"is a {type(argument).__name__}"
+                raise ValueError(
+                    f"{operation}: each of args must be a matrix or a list with one entry per hosted node, here "
+                    f"{len(context.ids)}, but args[{index}] {given}; bind a common value with functools.partial"
+                )
 
     def choose_samples(self, query: Query, positions: Tensor) -> Query:
         """The query for the samples at these positions (n, b) in the shards."""
@@ -93,6 +129,10 @@ class ObjectiveOracles:
 
     def count(self, query: Query, rows: Sequence[int], engine: Engine) -> None:
         """Counts a call. A shard or a share of the validation set counts as the batches that would hold it."""
+        if query.oracle == "grad" and query.data == "batch":  # a pass over the shard can end with a small batch
+            engine.gradient_evals += len(rows)
+            engine.sample_gradients += engine.count_batch_samples(rows)
+            return
         for k in rows:
             if query.data == CHOSEN:
                 samples, calls = query.width, 1
@@ -103,7 +143,8 @@ class ObjectiveOracles:
                 engine.gradient_evals += calls
                 engine.sample_gradients += samples
             else:
-                self.counts[k, list(COUNTED_ORACLES).index(query.oracle)] += calls
+                counter = "loss" if query.oracle == "forward" else query.oracle
+                self.counts[k, list(COUNTED_ORACLES).index(counter)] += calls
 
     def count_samples(self, k: int, data: Data) -> int:
         """The size of the k-th node's batch, shard, or share of the validation set."""

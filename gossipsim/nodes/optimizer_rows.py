@@ -63,11 +63,9 @@ class OptimizerRows:
         self._not_found: set[str] = set()  # the next step must create them
         self._initial_states: dict[str, dict[Place, dict[str, Any]]] = {}
 
-    def read(self, name: str) -> Tensor:
-        """The entries of all hosted nodes, with zeros where there is none."""
-        X = self._models.context.X
-        out = torch.zeros_like(X)
-        for slot in self._iter_slots(range(len(X))):
+    def read(self, name: str, out: Tensor) -> None:
+        """Copies the entries that the hosted nodes have into their places in `out` (n, d)."""
+        for slot in self._iter_slots(range(len(out))):
             if (value := slot.find(name)) is not None:
                 self._select(out, slot).copy_(value.detach().to_dense())
                 self._found.add(name)
@@ -75,7 +73,6 @@ class OptimizerRows:
             self._not_found.add(name)
             if self.has_stepped:
                 self._refuse_unknown_names()
-        return out
 
     @torch.no_grad()
     def write(self, name: str, rows: Sequence[int], values: Tensor) -> None:
@@ -126,7 +123,7 @@ class OptimizerRows:
         return matrix[slot.rows, self._layout.slices[slot.place[1]]].view(slot.parameter.shape)
 
     def _create_state(self, slot: _Slot, name: str) -> None:
-        """Gives a parameter the entry, and the initial state that must come with it, if its optimizer has that entry."""
+        """Gives a parameter the entry and the initial state that must come with it, if its optimizer has one."""
         if name not in self._initial_states:
             self._initial_states[name] = self._find_initial_states(name)
         current = self._select(self._models.context.X, slot)
@@ -143,13 +140,18 @@ class OptimizerRows:
 
     def _find_initial_states(self, name: str) -> dict[Place, dict[str, Any]]:
         """The state with which an optimizer takes its first step, for each parameter that gets the entry `name`."""
+        refusal = f"write_optimizer_state: the optimizer has no state {name!r} yet; write it after the first step"
+        if self._models.engine.get_users_model() is not None:  # only the user's loop can build another optimizer
+            raise ValueError(f"{refusal}, or use gs.train")
         try:
             plain = self._step_spare_optimizer({})
         except TRIAL_ERRORS as error:
-            raise ValueError(f"write_optimizer_state: write {name!r} after the first step of this optimizer") from error
+            raise ValueError(refusal) from error
         places = [place for place, state in plain.items() if name in state.shaped]
         if not places:
-            raise ValueError(self._explain_unknown_name(name, {key for state in plain.values() for key in state.shaped}))
+            raise ValueError(
+                self._explain_unknown_name(name, {key for state in plain.values() for key in state.shaped})
+            )
 
         # An optimizer that creates its entries one by one may set them to the result of its first step, such as the
         # gradient. It then needs only the written entry, which must have an effect on the next value.
@@ -166,7 +168,7 @@ class OptimizerRows:
     def _step_spare_optimizer(self, states: dict[Place, dict[str, Any]]) -> dict[Place, _WatchedState]:
         """The states of a new optimizer after a step with zero gradients from these states."""
         config = self._models.config
-        model = copy.deepcopy(self._models.template)
+        model = config.initial_model(0, self._models.context.X.device)
         parameters = list_trainable_parameters(model)
         with seeded(config.seed, None, "trial"):
             for p in parameters:

@@ -226,9 +226,17 @@ class SharedNodes(Nodes):
         if (gradients := self._kept.rows.get("personal gradients")) is not None:
             gradients.masked_fill_(self.hosting(self.acting), 0)
 
-    def grad(self, at: Tensor | None = None, data: Data | Tensor = "batch", *, per_sample: bool = False) -> Tensor:
+    def grad(
+        self,
+        at: Tensor | None = None,
+        data: Data | Tensor = "batch",
+        *,
+        per_sample: bool = False,
+        loss: Callable[..., Tensor] | None = None,
+        args: Sequence[Any] = (),
+    ) -> Tensor:
         with self._on_models() as whole:
-            G = whole.grad(self._widen_point(at), data, per_sample=per_sample)
+            G = whole.grad(self._widen_point(at), data, per_sample=per_sample, loss=loss, args=args)
         if not isinstance(data, str) or data != "val":
             gradients, is_kept = self._get_kept_gradients()
             is_first = self.hosting(self.acting) & (is_kept == 0)
@@ -268,6 +276,27 @@ class SharedNodes(Nodes):
     def loss(self, at: Tensor | None = None, data: Data | Tensor = "batch") -> Tensor:
         with self._on_models() as whole:
             return whole.loss(self._widen_point(at), data)
+
+    def forward(
+        self,
+        function: Callable[..., Any],
+        *args: Any,
+        at: Tensor | None = None,
+        buffers: Tensor | None = None,
+        data: Data | Tensor = "batch",
+        train: bool = True,
+    ) -> list[Any]:
+        with self._on_models() as whole:
+            return whole.forward(function, *args, at=self._widen_point(at), buffers=buffers, data=data, train=train)
+
+    def read_optimizer_state(self, name: str) -> Tensor:
+        return self._narrow(self._whole.read_optimizer_state(name))
+
+    def write_optimizer_state(self, name: str, rows: Tensor) -> None:
+        if rows.shape == self.X.shape[1:]:
+            rows = rows.expand_as(self.X)
+        with self._on_models() as whole:
+            whole.write_optimizer_state(name, self._widen(rows, whole.read_optimizer_state(name)))
 
     def hvp(self, V: Tensor, at: Tensor | None = None, data: Data | Tensor = "batch") -> Tensor:
         with self._on_models() as whole:

@@ -54,6 +54,12 @@ class RehearsalNodes(Nodes):
     def reset_optimizers(self) -> None:
         pass
 
+    def read_optimizer_state(self, name: str) -> Tensor:
+        return torch.zeros_like(self.X)
+
+    def write_optimizer_state(self, name: str, rows: Tensor) -> None:
+        pass
+
     def record(self, name: str, values: Tensor | Sequence[float]) -> None:
         pass
 

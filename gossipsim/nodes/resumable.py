@@ -58,6 +58,8 @@ class StateSaver:
             tree["records"] = records
         if (sample := self._ledger.sample.read_node(k)) is not None:
             tree["sample"] = sample
+        if k in self._ledger.sample.undone_draws:
+            tree["undone_draws"] = self._ledger.sample.undone_draws[k]
         if self._ledger.objective.counts[k].any():
             tree["objective_calls"] = self._ledger.objective.counts[k].tolist()
         if mark := int(self._context.finiteness.origins.marks[k]):
@@ -87,6 +89,9 @@ class StateSaver:
 
         self._kept.records.load_nodes([tree.get("records", {}) for tree in trees])
         self._ledger.sample.load_nodes([tree.get("sample") for tree in trees])
+        self._ledger.sample.undone_draws = {
+            k: tree["undone_draws"].cpu() for k, tree in enumerate(trees) if "undone_draws" in tree
+        }
         self._context.streams.generators.clear()
         for k, tree in enumerate(trees):
             self._load_node(k, tree)

@@ -9,8 +9,9 @@ the batch, the first call on training data is therefore the *stand-in*: its effe
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -18,7 +19,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossipsim.engines.base import EngineContext, PassState
+from gossipsim.engines.base import Engine, EngineContext, PassState
 from gossipsim.engines.node import LATE_DRAWS
 from gossipsim.engines.queries import CHOSEN, Query
 from gossipsim.engines.supervisor import EngineSupervisor
@@ -44,17 +45,41 @@ class StepSample:
 
     Attributes:
         differentiated: The positions of the nodes that have computed a gradient on their current sample.
+        undone_draws: For the nodes in whose step a strategy's function has drawn numbers, the state of their stream
+            at the start of that step.
     """
 
     def __init__(self, context: EngineContext, supervisor: EngineSupervisor) -> None:
         self._context = context
         self._supervisor = supervisor
         self.differentiated: Collection[int] = ()
+        self.undone_draws: dict[int, Tensor] = {}
         self._starts: StreamStates = {}  # the stream states before the first gradient
         self._stand_ins: dict[int, tuple[int, _Effects]] = {}  # with the round of the call
 
     def compute_gradients(self, rows: Sequence[int], points: Tensor | None, G: Tensor, keep_losses: bool) -> None:
         """See :meth:`Engine.compute_gradients`."""
+
+        def compute(engine: Engine, pending: Sequence[int], *, is_first: bool) -> None:
+            engine.compute_gradients(pending, points, G, keep_losses and is_first)
+
+        self._differentiate(rows, compute)
+
+    def differentiate_function(self, rows: Sequence[int], query: Query, G: Tensor) -> None:
+        """Like :meth:`compute_gradients`, for the loss of a strategy."""
+        self._supervisor.engine.draw_batches(rows)
+
+        def compute(engine: Engine, pending: Sequence[int], *, is_first: bool) -> None:
+            if is_first:
+                engine.answer(pending, query, G)
+            else:
+                with self._note_function_draws(pending):
+                    engine.answer(pending, query, G)
+
+        self._differentiate(rows, compute)
+
+    def _differentiate(self, rows: Sequence[int], compute: Callable[..., None]) -> None:
+        """Computes gradients on the batch. Only a node's first one of the step keeps its effects."""
         call_engine = self._supervisor.call_engine
         first = rows
         further: Sequence[int] = ()
@@ -67,31 +92,51 @@ class StepSample:
             # Copying all streams in every step would be slow, so each is copied when the gradient first uses it.
             self._context.streams.on_use = self._note_start
             try:
-                call_engine(lambda engine, pending: engine.compute_gradients(pending, points, G, keep_losses), first)
+                call_engine(partial(compute, is_first=True), first)
             finally:
                 self._context.streams.on_use = None
             # A range of all nodes costs less than a set.
             self.differentiated = {*self.differentiated, *first} if self.differentiated else first
         if further:
             with self._undo_effects(further):
-                call_engine(lambda engine, pending: engine.compute_gradients(pending, points, G, False), further)
+                call_engine(partial(compute, is_first=False), further)
 
     def answer(self, rows: Sequence[int], queries: Sequence[Query], outs: Sequence[Tensor], round_: int) -> None:
         """:meth:`Engine.answer` for a call, which has a query per sample if it asks for their single gradients."""
         data = queries[0].data
+        call = queries[0].call
         engine = self._supervisor.engine
         if data == "batch":  # before the effects are undone, because the batch must outlast the call
             engine.draw_batches(rows)
         with self._undo_effects(rows) as used_streams:
             losses = []
             for query, out in zip(queries, outs, strict=True):
-                engine.answer(rows, query, out)
+                with nullcontext() if call is None else self._note_function_draws(rows):
+                    engine.answer(rows, query, out)
                 if data == CHOSEN:
                     losses.append(engine.losses()[:, 0].tolist())
-            if data != "val":  # validation data must not reach the buffers
+            # Neither validation data nor the statistics of another model may reach the node's buffers.
+            if queries[0].is_training and (call is None or call.write_buffers is None):
                 first = self._keep_stand_ins(rows, used_streams, round_)
-                if data == CHOSEN:
+                if data == CHOSEN and queries[0].oracle != "forward":
                     self._set_stand_in_losses(first, np.mean(losses, axis=0))
+
+    @contextmanager
+    def _note_function_draws(self, rows: Sequence[int]) -> Iterator[None]:
+        """A context for a strategy's function whose draws will be undone."""
+        streams = [self._context.streams.of("model", k) for k in rows]
+        starts = [stream.get_state() for stream in streams]
+        yield
+        for k, stream, start in zip(rows, streams, starts, strict=True):
+            if not torch.equal(stream.get_state(), start):
+                self.undone_draws.setdefault(k, start)
+
+    def _skip_undone_draws(self, rows: Sequence[int]) -> None:
+        """Moves a stream on if only a function has drawn from it. The next step would repeat these numbers."""
+        for k in self.undone_draws.keys() & rows:
+            stream = self._context.streams.of("model", k)
+            if torch.equal(stream.get_state(), self.undone_draws.pop(k)):
+                stream.manual_seed(int(torch.randint(2**62, (), generator=stream, device=stream.device)))
 
     def _set_stand_in_losses(self, rows: Sequence[int], losses: NDArray[np.float64]) -> None:
         """Gives the stand-ins of these nodes their losses (n,). The engine has only the loss of the last query."""
@@ -128,6 +173,8 @@ class StepSample:
     def end(self, rows: Sequence[int], round_: int) -> None:
         """Makes these nodes draw a new sample."""
         self.settle(rows, round_)
+        if self.undone_draws:
+            self._skip_undone_draws(rows)
         self._supervisor.engine.forget_batches(rows)
         if len(rows) == len(self._context.ids):
             self.differentiated = ()

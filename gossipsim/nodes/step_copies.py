@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.data.problem import Problem
-from gossipsim.engines.base import compute_loss
+from gossipsim.engines.base import compute_loss, load_training_batch
 from gossipsim.engines.finiteness import decode_mark, find_non_finite_rows
 from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.engines.outside_row import restore_buffers
@@ -115,12 +115,14 @@ class StepCopies:
 
     def _make_scene(self, model: nn.Module, inputs: Tensor, targets: Tensor, *, steps: int) -> Scene:
         task = Problem(self._context.task).bind_task(model, lambda: steps)
-        batch = task.draw(inputs, int(targets[0])) if Problem(task).loads_batches else (inputs, targets)
+        batch: Any = inputs, targets
+        if Problem(task).loads_batches:
+            batch = load_training_batch(task, self._context.augment, inputs, int(targets[0]), self._context.X.device)
         return Scene(model, batch, partial(self._compute_loss, task, model, inputs, targets))
 
     @torch.enable_grad()
     def _compute_loss(self, task: Any, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
-        loss = compute_loss(task, self._context.config.loss, model, inputs, targets)
+        loss = compute_loss(task, self._context.config.loss, model, inputs, targets, self._context.augment)
         if self._context.regularizer is not None:
             loss = loss + self._context.regularizer(model)
         return loss

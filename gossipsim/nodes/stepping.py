@@ -156,13 +156,15 @@ class StepLedger:
         has_closures = needs_closure(optimizer) or may_hide_closure(optimizer)
         self._work = WorkMeter(clock, self._context, self._models.world, self.objective, has_closures=has_closures)
 
-    def count_pass(self, oracle: str, data: Data | int, *, in_step: bool = True) -> None:
-        """Counts a pass of the acting nodes over some data or samples."""
-        if oracle != "loss" and self._finds_gradient:
+    def count_pass(self, oracle: str, data: Data | int, *, in_step: bool = True, has_function: bool = False) -> None:
+        """Counts a pass of the acting nodes over some data, with the task's loss or a strategy's function."""
+        needs_gradient = oracle in ("grad", "hvp")
+        if needs_gradient and self._finds_gradient:
             self._has_gradient = Problem(self._context.task).has_gradient
-        if oracle != "loss" and not self._has_gradient:
+        if needs_gradient and not self._has_gradient:
             raise ValueError(f"nodes.{oracle}: the functions have no gradient; write them in torch, or pass it as grad")
         self.used.add(oracle)
+        self.used.add("own function" if has_function else "task's loss")
         self.oracle_requests += 1
         if self._work is not None:
             self._charge(self._work.price(data) * self.acting, in_step=in_step)
@@ -179,12 +181,13 @@ class StepLedger:
             self._work.clock.meter_pass(batches, in_step=in_step, is_event=self.clock.counts_events)
 
     def answer(self, query: Query, *, per_sample: bool = False) -> torch.Tensor:
-        """Evaluates and counts `loss`, `hvp`, or `grad` on other data than the batch."""
+        """Evaluates and counts `loss`, `hvp`, `forward`, or `grad` on other data than the batch."""
         # After `apply`, the call may serve the exchange of this round. Only another step shows that it has begun one.
         is_undecided = self.clock.defer_query()
         if not is_undecided:
             self.open_step()
-        self.count_pass(query.oracle, query.width if query.data == CHOSEN else query.data, in_step=not is_undecided)
+        data = query.width if query.data == CHOSEN else query.data
+        self.count_pass(query.oracle, data, in_step=not is_undecided, has_function=query.call is not None)
         rows = self.list_acting_rows()
         self.objective.check_range(query, rows)
         X = self._context.X
@@ -197,7 +200,7 @@ class StepLedger:
             self.sample.answer(rows, queries, by_sample.unbind(), self.clock.round)
             out = by_sample.transpose(0, 1).contiguous()
         else:
-            out = X.new_zeros(len(X) if query.oracle == "loss" else X.shape)
+            out = X.new_zeros(len(X) if query.oracle in ("loss", "forward") else X.shape)
             self.sample.answer(rows, [query], [out], self.clock.round)
         if query.oracle == "grad":
             self._context.finiteness.origins.check_gradients(out.flatten(1))

@@ -17,7 +17,7 @@ from gossipsim.trainers.algorithm.global_draws import is_built_in
 
 LOGGED_ROUNDS = 3
 
-_NODE_OPERATIONS = ("grad", "loss", "hvp", "repeat_epochs", "server", "move_decay")
+_NODE_OPERATIONS = ("grad", "loss", "hvp", "forward", "repeat_epochs", "server", "move_decay")
 _MIX_OPERATIONS = ("gather", "to_server", "begin_through_server")
 
 
@@ -25,8 +25,8 @@ class Operations(NamedTuple):
     """What a strategy does beyond one gradient per step and messages to its neighbors. All false for built-in ones.
 
     Attributes:
-        has_further_oracles: It calls `loss` or `hvp`, or takes several gradients per step.
-        needs_more_than_batches: It calls `hvp`, or an oracle on the shard or on validation data.
+        has_further_oracles: It calls `loss`, `hvp` or a function of its own, or takes several gradients per step.
+        needs_more_than_batches: It calls `hvp`, a function of its own, or an oracle on the shard or on validation data.
         names_peers: It chooses senders or receivers by their IDs.
         gathers_sparse_rows: It gathers messages with a mask.
         takes_epochs: It calls `repeat_epochs`.
@@ -52,9 +52,10 @@ def find_operations(parts: Parts) -> Operations:
     reads_sets = any(arguments.get("data", "batch") != "batch" for _, arguments in spy.calls)
     # A further gradient in every round but the first, which has no earlier point to compare with.
     has_further_gradients = names.count("grad") >= nodes.step + LOGGED_ROUNDS - 1
+    calls_functions = "forward" in names or "loss" in given
     return Operations(
-        has_further_oracles="loss" in names or "hvp" in names or has_further_gradients,
-        needs_more_than_batches="hvp" in names or reads_sets,
+        has_further_oracles="loss" in names or "hvp" in names or has_further_gradients or calls_functions,
+        needs_more_than_batches="hvp" in names or reads_sets or calls_functions,
         names_peers=bool(given & {"peers", "to"}),
         gathers_sparse_rows="mask" in given,
         takes_epochs="repeat_epochs" in names,

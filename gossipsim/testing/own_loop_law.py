@@ -96,7 +96,7 @@ def find_loop_obstacle(parts: Parts) -> str | None:
         "steps that count the updates of a server": parts.claims.counts_updates,
         "gradients on whole shards": parts.claims.sarah is not None,
         "a strategy whose rule depends on the batch size": getattr(parts.strategy, "stochastic", False) is None,
-        "clip_grad_norm, which clips the strategy's direction": "clip_grad_norm" in parts.run.optimizer,
+        "clip_grad_norm, which a loop applies to the node's own gradient": "clip_grad_norm" in parts.run.optimizer,
         "independent initial weights": config.init != "same",
         "mixed optimizer state or a final merge": config.mixes_state or config.merge,
         "privacy or a task's gradient noise": PRIVACY in parts.facts.settings or Problem(parts.task).gradient_noise,

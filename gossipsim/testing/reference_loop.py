@@ -203,6 +203,8 @@ def _make_batch_reader(parts: Parts, node: int) -> Callable[[bool], Batch]:
 
     def draw_batch(is_whole_shard: bool) -> Batch:
         samples = split.read_batch(shard if is_whole_shard else batches.next(0), lambda: transforms)
+        if Problem(parts.task).loads_batches:  # `compute_loss` loads and augments them
+            return samples
         with redirect_all_rngs(global_augment) if augment.custom else nullcontext():
             return augment(*samples, parts.task.num_classes, stream)
 
@@ -314,7 +316,12 @@ def _backpropagate_batch(parts: Parts, model: torch.nn.Module, batch: Batch) -> 
     for input_chunk, target_chunk in zip(inputs.chunk(accumulate), targets.chunk(accumulate), strict=True):
         with _autocast_mode(parts):
             loss = compute_loss(
-                Problem(parts.task).bind_task(model), parts.training_loss, model, input_chunk, target_chunk
+                Problem(parts.task).bind_task(model),
+                parts.training_loss,
+                model,
+                input_chunk,
+                target_chunk,
+                Augmentation.of(parts.trainer.augment),
             )
             loss = loss + _compute_penalty(parts, model)
         loss = loss / (len(inputs) / len(input_chunk))

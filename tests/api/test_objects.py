@@ -302,7 +302,7 @@ GROUPS = [{"params": list(MODEL[0].parameters()), "lr": 0.3}, {"params": list(MO
         ({"training_step": lambda _, batch: cross_entropy(OTHER, batch)}, "does not depend on the parameters"),
         ({"training_step": lambda *args: cross_entropy(*args).item()}, "^training_step: .*got a float"),
         ({"training_step": cross_entropy, "loss": mae}, "^loss.* no effect with training_step"),
-        ({"training_step": cross_entropy, "label_smoothing": 0.1}, "^label_smoothing: it needs samples"),
+        ({"training_step": cross_entropy, "label_smoothing": 0.1}, "label_smoothing does not reach the loss"),
     ],
 )
 def test_objects_that_cannot_act_on_nodes_are_refused(arguments, message):

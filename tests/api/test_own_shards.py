@@ -84,6 +84,10 @@ train("tuned", linear, "t{node}.csv", lr=gs.tune(0.1, 0.2), selection={"seeds": 
 lazy = train("lazy", lambda: nn.LazyLinear(3), gs.per_node(arrays))
 if os.environ.get("RANK") == "0":  # without the other rank
     assert lazy.runs[0].model().weight.shape == (3, 2)
+torch.manual_seed(5 + int(os.environ.get("RANK", 0)))
+seeded = train("seeded", linear, gs.per_node(arrays))
+if os.environ.get("RANK") == "0":
+    assert seeded.runs[0].seed == 5
 """
 
 REFUSALS = """
@@ -185,7 +189,7 @@ def compare_records(folder: Path, count: int) -> None:
 @pytest.mark.slow
 def test_ranks_with_their_own_files_write_the_records_of_one_process(tmp_path):
     run_script(tmp_path, TRAINS)
-    compare_records(tmp_path, 13)
+    compare_records(tmp_path, 14)
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from torch import nn
 
 from gossipsim.data.sources import LoaderBatches
-from gossipsim.engines.base import Engine, EngineContext, PassState, fill_learning_rates
+from gossipsim.engines.base import Engine, EngineContext, OptimizedRows, PassState, fill_learning_rates
 from gossipsim.engines.decay import add_decay, list_sgd_groups
 from gossipsim.engines.finiteness import Cause, find_non_finite, is_finite, mask_non_finite, needs_finite_gradients
 from gossipsim.engines.layout import aligned, allocate_padded, list_trainable_parameters
@@ -209,6 +209,13 @@ class StackedEngine(Engine):
     def losses(self) -> torch.Tensor:
         self._losses[:, 2] = self._context.finiteness.since
         return torch.from_numpy(self._losses)
+
+    def iter_optimizers(self, rows: Sequence[int]) -> Iterator[OptimizedRows]:
+        self._require_all_nodes(rows)
+        return (OptimizedRows(block.optimizer, block.parameters, block.slice) for block in self.blocks)
+
+    def count_batch_samples(self, rows: Sequence[int]) -> int:
+        return self._individual_nodes.count_batch_samples(rows)
 
     def clip_gradients(self, rows: Sequence[int], G: torch.Tensor) -> None:
         self._require_all_nodes(rows)

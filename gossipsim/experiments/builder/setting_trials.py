@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from gossipsim.data.augment import Augmentation
+from gossipsim.data.augment import NO_AUGMENTATION, Augmentation
 from gossipsim.data.batches import Batches
 from gossipsim.data.columns import Pair, is_read_on_demand
 from gossipsim.data.in_memory import Held
@@ -115,11 +115,15 @@ def _try_training_batch(objects: RunObjects, facts: Facts) -> None:
     """Checks that augmentation and label smoothing fit the samples and the loss."""
     augment = Augmentation.of(facts.config.augment)
     smooths = bool(facts.config.label_smoothing)
-    if not (augment.steps or smooths) or facts.task.loads_batches:
+    if not (augment.steps or smooths):
         return
     data = objects.data
-    index = data.shards[data.loaded_nodes[0]][: facts.config.batch_size].to(objects.models.device)
-    inputs, targets = Split(*_read_train_set(objects)).take(index)
+    index = data.shards[data.loaded_nodes[0]][: facts.config.batch_size]
+    if facts.task.loads_batches:
+        if augment.steps:
+            _try_loaded_batch(data.task, augment, index)
+        return
+    inputs, targets = Split(*_read_train_set(objects)).take(index.to(objects.models.device))
     with seeded_build("trainer.params.augment"):
         one_class = targets.dim() == 1 and not (targets < 0).any()
         if augment.mixes_targets and not (inputs.is_floating_point() and (targets.is_floating_point() or one_class)):
@@ -135,6 +139,18 @@ def _try_training_batch(objects: RunObjects, facts: Facts) -> None:
                 f"{'label smoothing' if smooths else 'mixup of classes'} needs plain cross-entropy with one output "
                 f"per class, but {objects.run.task['class']} has another loss here"
             )
+
+
+def _try_loaded_batch(task: Any, augment: Augmentation, index: torch.Tensor) -> None:
+    """Checks that a batch of a `training_step` or `collate` can be augmented."""
+    with seeded_build("trainer.params.augment"):
+        if augment.mixes_targets and Problem(task).training_step is None:
+            raise ValueError(
+                "augment mixes targets, which the loss does not take with collate, tokenizer or a model's own loss; "
+                "compute it in a training_step, which then gets the probabilities of the classes"
+            )
+        tried = NO_AUGMENTATION if augment.custom else augment  # the user's own may have a state, or need a GPU
+        tried.transform_loaded(task.draw(index, 0), task.num_classes, torch.Generator())
 
 
 def _has_cross_entropy(task: Any, output: Any, targets: torch.Tensor) -> bool:

@@ -84,7 +84,6 @@ def _list_trainer_settings(trainer: object, watched: str | None) -> frozenset[Se
         rules.MIXED_STATE: config.mixes_state,
         rules.MERGE: config.merge,
         rules.DRIFT: "drift" in config.requested,
-        rules.AUGMENT: config.augment is not None,
         rules.MIXUP: Augmentation.of(config.augment).mixes_targets,
         rules.SMOOTHING: config.label_smoothing,
     }

@@ -215,6 +215,9 @@ class UserLoopEngine(LoopEngine):
         if rows:
             self._fill(self._context.X, self._take_plain_step, is_visible=not self.hides_row)
 
+    def run_repeatably(self, operation: Callable[[], None], out: Tensor) -> None:
+        self.tape.fill(out, operation)
+
     def list_decaying_groups(self) -> list[Group]:
         return list_sgd_groups(list_members(self.node.optimizer))
 

@@ -73,8 +73,8 @@ class TrainerOptions:
             equal to PyTorch up to rounding. "auto": one of these two for several nodes if possible, "stacked" on a
             GPU, fixed blocks for more than 64 tiny nodes, and otherwise the loop. With "stacked", the last bits differ
             from PyTorch's, and can depend on the number of processes.
-        augment: Data augmentation: a callable (batch, generator) -> batch, or a list that is applied in order.
-            Each node has its own generator.
+        augment: Data augmentation: a callable (inputs, generator) -> inputs, a transform of torchvision, or a list that
+            is applied in order. Each node has its own generator.
         local_eval: Evaluate the nodes' own models on the whole held-out sets: true, false, or their number. With true,
             the last evaluation covers all nodes, and earlier ones at most 32, evenly spaced. Unless it is false, all
             nodes are evaluated on their own test data.

@@ -24,8 +24,7 @@ from gossipsim.utils.named_warnings import explain_no_effect
 from gossipsim.utils.spelling import spell_setting
 
 _INVALID_EPSILON = "epsilon would be invalid, because "
-_NEEDS_SAMPLES = "it needs samples (input, target) of one shape, which are held as tensors"
-_NEEDS_FIXED_INPUTS = "it changes fixed inputs, but batches are read from the data set; use per_node instead"
+_LOADED = "training_step, collate, tokenizer and a model's own loss read their batches from the data set"
 _INCOMPARABLE = (
     "eval_samples makes the last evaluation incomparable for patience and keep_best; "
     "give eval_samples and last_eval_samples the same value, or remove them"
@@ -93,7 +92,6 @@ PRIVACY = Setting("`privacy`", "trainer.params.privacy")
 MERGE = Setting("`merge`", "trainer.params.merge")
 PERSONAL = Setting("`personal`", "trainer.params.personal")
 DRIFT = Setting("`drift` in `log`", "trainer.params.log")
-AUGMENT = Setting("`augment`", "trainer.params.augment")
 MIXUP = Setting("`Mixup`", "trainer.params.augment")
 SMOOTHING = Setting("`label_smoothing`", "trainer.params.label_smoothing")
 EPOCHS = Setting("a length in `epochs`", "trainer.params.epochs")
@@ -136,8 +134,17 @@ RULES = (
     Rule(ATTACKS, MERGE, "the final merge would trust the Byzantine nodes; remove trainer.params.merge"),
     Rule(ATTACKS, DRIFT, "drift would include the Byzantine nodes; remove it from trainer.params.log"),
     Rule(LABEL_FLIP, NO_CLASSES, "label_flip needs class indices as targets; use an attack that forges messages"),
-    Rule(LABEL_FLIP, LOADED_BATCHES, _NEEDS_SAMPLES),
-    Rule(LABEL_FLIP, RANDOM_TRANSFORMS, "it changes fixed labels, but batches are read from the data set; use augment"),
+    Rule(
+        LABEL_FLIP,
+        LOADED_BATCHES,
+        f"label_flip changes fixed labels, but {_LOADED}; use an attack that forges messages",
+    ),
+    Rule(
+        LABEL_FLIP,
+        RANDOM_TRANSFORMS,
+        "label_flip changes fixed labels, but a data set with random transforms is read for each batch; move them to "
+        "augment",
+    ),
     Rule(LABEL_FLIP, OVERLAPPING_SHARDS, "honest nodes would get flipped labels, too; use a disjoint partition"),
     Rule(
         LATE_NODES,
@@ -166,10 +173,19 @@ RULES = (
         _INVALID_EPSILON + "a metric of the training data, which has no noise, decides on the model; use one of a "
         "validation set",
     ),
-    Rule(AUGMENT, LOADED_BATCHES, _NEEDS_SAMPLES),
-    Rule(SMOOTHING, LOADED_BATCHES, _NEEDS_SAMPLES),
-    Rule(FEATURE_SHIFT, LOADED_BATCHES, _NEEDS_FIXED_INPUTS),
-    Rule(FEATURE_SHIFT, RANDOM_TRANSFORMS, _NEEDS_FIXED_INPUTS),
+    Rule(
+        SMOOTHING,
+        LOADED_BATCHES,
+        "label_smoothing does not reach the loss with training_step, collate, tokenizer or a model's own loss; remove "
+        "it, and call F.cross_entropy(..., label_smoothing=...) in training_step or loss",
+    ),
+    Rule(FEATURE_SHIFT, LOADED_BATCHES, f"FeatureShift changes fixed inputs, but {_LOADED}; use per_node instead"),
+    Rule(
+        FEATURE_SHIFT,
+        RANDOM_TRANSFORMS,
+        "FeatureShift changes fixed inputs, but a data set with random transforms is read for each batch; move them to "
+        "augment, or use per_node instead",
+    ),
     Rule(
         SOFTMAX,
         DEFAULT_LOSS,

@@ -88,6 +88,10 @@ def _warn_local_update(
     nodes = runner.nodes
     if nodes.config.privacy is not None and "grad" not in used:
         yield explain_no_effect("trainer.params.privacy", f"{name} takes no gradient", "privacy")
+    smooths_labels = getattr(nodes.config.loss, "smoothing", 0) > 0
+    if smooths_labels and "own function" in used and "task's loss" not in used:
+        remedy = "call F.cross_entropy(..., label_smoothing=...) in it"
+        yield _explain("trainer.params.label_smoothing", f"{name} computes only a loss of its own; {remedy}")
 
     if "apply" in used and is_built_in(runner.strategy):
         return

@@ -88,7 +88,6 @@ OVERRIDES = {
     "MERGE": {"trainer.params.merge": True},
     "EPOCHS": {"trainer.params.steps": None, "trainer.params.epochs": 1},
     "DRIFT": {"trainer.params.log": {"drift": 1}},
-    "AUGMENT": {"trainer.params.augment": spec("gossipsim.data.RandomFlip")},
     "MIXUP": {"trainer.params.augment": spec("gossipsim.data.Mixup")},
     "SMOOTHING": {"trainer.params.label_smoothing": 0.1},
     "NO_BOUNDED_SET": {"optimizer": spec("torch.optim.SGD", lr=0.1)},
