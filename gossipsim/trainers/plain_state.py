@@ -164,7 +164,8 @@ class PlainStateWatch:
         self._written_in_evaluation: set[Place] = set()
 
         follow_model(template)
-        self._initial_holders = find_holders(template)
+        self._template_holders = find_holders(template)
+        self._initial_holders = set(find_holders([*list_models(), template][0]))
         self._look()
 
     def begin_step(self) -> None:
@@ -289,7 +290,7 @@ class PlainStateWatch:
     def _look(self) -> set[tuple[int, Place]]:
         """Notes the changes since the last look. Returns the changed attributes, each with the id of its model."""
         changed = set()
-        shared = set(map(id, self._initial_holders.values()))  # such as a temperature that a callback lowers
+        shared = set(map(id, self._template_holders.values()))  # such as a temperature that a callback lowers
         evaluated = None
         for model in self._list_models():
             if model not in self._before:

@@ -144,7 +144,7 @@ def step(x):
 COUNTERS = [
     "n += 1; x = x * min(1, n / 40)",
     "n = n + 1\nif n > 40: x = 2 * x",
-    "n += 1\nif n < 40: return x",
+    "n += 1\nif n < 40: return x\nx = 2 * x",
     "old = state['n']; state['n'] = old + 1; x = x * old",
     "tick(state); x = x * state.get('n')",
     "state['beta'] *= 0.99; x = weigh(x, state)",
@@ -162,6 +162,7 @@ ONLY_LOGS = [
     "n += 1\nif n % 10 == 0: print(n, x)",
     "n += 1\nif is_due():\n    text = f'step {n}'\n    logging.info(text)",
     "n += 1\nif n % 100 == 0:\n    with open('log', 'a') as file: file.write(str(n))",
+    "n += 1\nif n % 10: return x\nprint(n)",
     "n += 1; x = report(x, n)",
     "n += 1; return {'loss': x, 'calls': n}",
     "tick(state); x = weigh(x, state) * state.get('beta')",

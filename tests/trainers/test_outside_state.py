@@ -70,7 +70,7 @@ USES = {
     "kept += x; curve.append(kept.sum().item()); x = x - curve[0]": ["kept"],
     "kept += x; state.scale = kept.sum().item()": ["kept"],
     "kept += x\nif kept.sum() > 1000: x = 2 * x": ["kept"],
-    "kept += x\nif kept.sum() > 1000: return x": ["kept"],
+    "kept += x\nif kept.sum() > 1000: return x\nx = 2 * x": ["kept"],
     "stats['a'] += x; x = x - stats['a']": ["stats"],
     "stats['a'] += x; x = x - sum(stats.values())": ["stats"],
     "state.x += x; x = x - state.x": ["state"],

@@ -220,6 +220,16 @@ def test_averaged_model_has_the_mean_of_the_nodes_state(state, processes):
     assert run.last["local_test_loss_mean"] == pytest.approx(sum(losses) / 2)
 
 
+def create_helper(model, x):
+    model.kept = model.kept or RunningMean(torch.zeros(4))
+    return use_helper(model, x)
+
+
+def test_state_in_an_object_that_training_creates_gets_a_warning():
+    (run,) = gs.train(lambda: Net(create_helper, None), (X, Y), **OPTIONS).runs
+    assert "training creates the object that holds kept.value" in " ".join(run.summary["warnings"])
+
+
 class TwoGradients(gs.strategies.Strategy):
     def round(self, nodes, mix):
         G = nodes.grad()

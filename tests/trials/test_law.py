@@ -137,7 +137,7 @@ def test_optimizer_takes_only_the_steps_of_the_run():
 
 @pytest.mark.slow
 def test_law_fails_if_code_is_taken_for_pure(monkeypatch):
-    monkeypatch.setattr("gossipsim.tasks.conventions.may_call", lambda *_: True)
+    monkeypatch.setattr("gossipsim.tasks.conventions.may_call", lambda *_, **__: True)
     with Outside() as outside:
         run("metric", 1)
     assert len(outside.read()["sqlite"]) > len(run_plain_loop("metric", 1))

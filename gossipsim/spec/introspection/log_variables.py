@@ -88,7 +88,9 @@ class VariableFlow:
         functions, keywords = find_user_functions(code)
         for index, function in enumerate(functions):
             if (tree := _parse_definition(function.__code__)) is not None:
-                self._definitions[tree.name].append(_Definition(tree, f"{index}:", _list_locals(function) - keywords))
+                local_names = _list_locals(function) - keywords
+                definition = _Definition(tree, f"{index}:", local_names, _list_own_names(function, tree))
+                self._definitions[tree.name].append(definition)
                 continue
             for name in _list_names(function.__code__):
                 self._destinations[Variable(name)].add(UNTRACKED)
@@ -147,8 +149,22 @@ class VariableFlow:
     def _visit_definition(self) -> None:
         begun_anew: set[Variable] = set()  # such as a sum over the layers
         earlier = set(self._advanced)
-        for statement in self._current.tree.body:
-            self._visit(statement, set())
+        body = self._current.tree.body
+        returning = body[-1] if isinstance(body[-1], ast.Return) else ast.Return()
+        for index, statement in enumerate(body):
+            if isinstance(statement, ast.If) and _returns_early(statement, returning):
+                # It decides only whether the rest runs, as in `if calls % 10: return loss` before a print.
+                skipped = {
+                    variable
+                    for node in body[index + 1 :]
+                    if node is not returning
+                    for variable in self._note_writes(node)
+                }
+                self._visit(statement.test, skipped)
+                for inner in statement.body:
+                    self._visit(inner, set())
+            else:
+                self._visit(statement, set())
             if isinstance(statement, ast.Assign):
                 begun_anew |= self._spell_targets(statement.targets) - self._advanced
         self._advanced -= begun_anew - earlier
@@ -210,8 +226,9 @@ class VariableFlow:
     def _note_writes(self, statement: ast.stmt) -> set[Variable]:
         """The variables that a statement writes to; UNTRACKED if it may do anything else."""
         match statement:
-            case ast.If() | ast.While() | ast.For() | ast.With():  # as in `if loss < best: best = loss`
-                inner = [node for node in ast.iter_child_nodes(statement) if isinstance(node, ast.stmt)]
+            case ast.If() | ast.While() | ast.For() | ast.With() | ast.Try():  # as in `if loss < best: best = loss`
+                blocks = [statement, *getattr(statement, "handlers", ())]
+                inner = [node for block in blocks for node in ast.iter_child_nodes(block) if isinstance(node, ast.stmt)]
                 return {variable for node in inner for variable in self._note_writes(node)}
             case ast.Return():
                 return {self._current.returned}
@@ -288,7 +305,7 @@ class VariableFlow:
         variable = self._spell(node)
         while isinstance(node, ast.Subscript):
             node = node.value
-        if isinstance(node, ast.Attribute) and getattr(node.value, "id", None) != "self":
+        if isinstance(node, ast.Attribute) and getattr(node.value, "id", None) not in self._current.own_names:
             self._foreign.add(variable.name)
         return {variable, UNTRACKED} if variable.is_local else {variable}
 
@@ -314,6 +331,7 @@ class _Definition(NamedTuple):
     tree: ast.FunctionDef
     prefix: str
     locals: set[str]
+    own_names: Sequence[str]  # `self` or `cls` in a method
 
     @property
     def returned(self) -> Variable:
@@ -325,7 +343,7 @@ class _Definition(NamedTuple):
     def bind(self, call: ast.Call) -> Iterator[tuple[ast.expr, Variable]]:
         """The arguments of a call, each with the parameter that gets it."""
         positional = [parameter.arg for parameter in (*self.tree.args.posonlyargs, *self.tree.args.args)]
-        if isinstance(call.func, ast.Attribute) and positional[:1] in (["self"], ["cls"]):
+        if isinstance(call.func, ast.Attribute) and self.own_names:
             del positional[0]
         names = {*positional, *(parameter.arg for parameter in self.tree.args.kwonlyargs)}
         rest, further = self.tree.args.vararg, self.tree.args.kwarg
@@ -344,6 +362,20 @@ class _Definition(NamedTuple):
                 yield keyword.value, self.spell(str(keyword.arg))
             else:
                 yield keyword.value, UNTRACKED if further is None else self.spell(further.arg)
+
+
+def _list_own_names(function: FunctionType, tree: ast.FunctionDef) -> Sequence[str]:
+    """The first parameter of a method."""
+    scope = function.__code__.co_qualname.rpartition(".")[0]
+    is_static = any(getattr(decorator, "id", None) == "staticmethod" for decorator in tree.decorator_list)
+    if not scope or scope.endswith("<locals>") or is_static:
+        return ()
+    return [parameter.arg for parameter in (*tree.args.posonlyargs, *tree.args.args)][:1]
+
+
+def _returns_early(statement: ast.If, last: ast.Return) -> bool:
+    """Whether a condition does nothing but return the same expression as the last statement of its function."""
+    return not statement.orelse and [ast.dump(node) for node in statement.body] == [ast.dump(last)]
 
 
 def _may_be_same(variable: Variable, other: Variable) -> bool:
