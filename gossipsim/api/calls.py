@@ -106,7 +106,7 @@ class SharedOptions(TypedDict, total=False):
         resume: Whether to take the results, checkpoints and shorter runs of experiments with the same name. Without
             it, a call trains.
         new: Whether to replace the stored work of these runs: a later `resume` takes nothing older.
-        track: Experiment trackers that log newly trained runs: "tensorboard", "wandb", "trackio", or a list.
+        track: Experiment trackers that log the runs: "tensorboard", "wandb", "trackio", or a list.
         ignore_warnings: Names of warnings to hide, such as `["wrong-fixed-point"]`. Runs and reports still keep them.
     """
 

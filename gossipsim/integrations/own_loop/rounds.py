@@ -301,7 +301,8 @@ def _create_coroutine(run: Callable[[UserStep], None]) -> greenlet:
     Beyond that frame lies stack memory that the user's loop has reused, and reading it as frames crashes the process.
     Each `operator.call` adds a C frame, but no line to a traceback.
     """
-    return greenlet(partial(operator.call, *[operator.call] * _BACKTRACE_FRAMES, run))
+    call: Callable[..., None] = operator.call
+    return greenlet(partial(call, *[call] * _BACKTRACE_FRAMES, run))
 
 
 @dataclass(frozen=True)
