@@ -323,7 +323,7 @@ def _assign(holder: Any, steps: Place, value: object) -> Any:
 
     items = list(holder) if kind == "tuple" else holder
     items.extend([None] * (int(key) + 1 - len(items)))
-    items[key] = member
+    items[int(key)] = member
     if member is None and key == len(items) - 1:
         items.pop()
     if kind != "tuple":

@@ -31,7 +31,9 @@ class _Change(NamedTuple):
     @property
     def is_by_one_node(self) -> bool:
         """Whether it has counted one of several gradients, as if each node had a counter of its own."""
-        return self.gradients > 1 and type(self.before) is int and self.after == self.before + 1
+        if not isinstance(self.before, int) or self.gradients <= 1:
+            return False
+        return self.after == self.before + 1
 
 
 class NumberWatch:
