@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from gossipsim.engines.layout import list_trainable_parameters
-from gossipsim.engines.optimizer_state import has_train_eval_modes, list_state_holders
+from gossipsim.engines.optimizer_state import clear_optimizer, has_train_eval_modes, list_state_holders
 from gossipsim.nodes.hosted import HostedModels
 from gossipsim.spec.objects.optimizers import list_parameters
 from gossipsim.utils.stacked_state import SHARED_COUNTERS, stack_entries
@@ -140,13 +140,13 @@ class OptimizerRows:
 
     def _find_initial_states(self, name: str) -> dict[Place, dict[str, Any]]:
         """The state with which an optimizer takes its first step, for each parameter that gets the entry `name`."""
-        refusal = f"write_optimizer_state: the optimizer has no state {name!r} yet; write it after the first step"
-        if self._models.engine.get_users_model() is not None:  # only the user's loop can build another optimizer
-            raise ValueError(f"{refusal}, or use gs.train")
         try:
             plain = self._step_spare_optimizer({})
         except TRIAL_ERRORS as error:
-            raise ValueError(refusal) from error
+            raise ValueError(
+                f"write_optimizer_state: the optimizer has no state {name!r} yet, and a copy of it cannot step to "
+                "show its initial state; write it after the first step"
+            ) from error
         places = [place for place, state in plain.items() if name in state.shaped]
         if not places:
             raise ValueError(
@@ -167,14 +167,10 @@ class OptimizerRows:
     @trial_mode()
     def _step_spare_optimizer(self, states: dict[Place, dict[str, Any]]) -> dict[Place, _WatchedState]:
         """The states of a new optimizer after a step with zero gradients from these states."""
-        config = self._models.config
-        model = config.initial_model(0, self._models.context.X.device)
-        parameters = list_trainable_parameters(model)
-        with seeded(config.seed, None, "trial"):
+        with seeded(self._models.config.seed, None, "trial"):
+            optimizer, parameters = self._build_spare_optimizer()
             for p in parameters:
-                p.detach().normal_()  # unlike a bias of zeros, such values show which entries copy the parameter
                 p.grad = torch.zeros_like(p)
-            optimizer, _ = config.optimizer(model)
             if has_train_eval_modes(optimizer):
                 optimizer.train()  # type: ignore[attr-defined]
             for holder in list_state_holders(optimizer):
@@ -182,8 +178,28 @@ class OptimizerRows:
             places = list(_iter_places(optimizer, parameters))
             for holder, p, place in places:
                 holder.state[p].update(copy.deepcopy(states.get(place, {})))
-            optimizer.step()
+            for member in getattr(optimizer, "members", [optimizer]):
+                member.step()
         return {place: holder.state[p] for holder, p, place in places}
+
+    def _build_spare_optimizer(self) -> tuple[Optimizer, Sequence[Tensor]]:
+        """A new optimizer, and its parameters. Unlike zeros, their random values show which entries copy them."""
+        models = self._models
+        if models.engine.get_users_model() is None:
+            model = models.config.initial_model(0, models.context.X.device)
+            parameters = list_trainable_parameters(model)
+            for p in parameters:
+                p.detach().normal_()
+            return models.config.optimizer(model)[0], parameters
+
+        (users,) = models.engine.iter_optimizers([0])  # only the user's script can build another one
+        optimizer, parameters = copy.deepcopy((users.optimizer, list(users.parameters)))
+        for holder in list_state_holders(optimizer):
+            vars(holder).pop("step", None)  # it would run a round of the strategy
+        clear_optimizer(optimizer)
+        for p in parameters:
+            p.detach().normal_()
+        return optimizer, parameters
 
 
 class _WatchedStates(defaultdict[Any, Any]):

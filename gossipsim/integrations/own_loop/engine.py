@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, cast
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor, nn
 
-from gossipsim.engines.base import EngineContext, fill_learning_rates
+from gossipsim.engines.base import EngineContext, OptimizedRows, fill_learning_rates
 from gossipsim.engines.decay import Group, add_decay, list_sgd_groups, read_decays
 from gossipsim.engines.finiteness import is_finite
 from gossipsim.engines.layout import aligned
@@ -20,7 +20,7 @@ from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import Node
 from gossipsim.engines.queries import Query
 from gossipsim.integrations.own_loop.optimizers import list_members, only_reads_gradients
-from gossipsim.integrations.own_loop.parameters import UserParameters
+from gossipsim.integrations.own_loop.parameters import UserParameters, is_sharded
 from gossipsim.spec.objects.optimizers import list_parameters
 from gossipsim.utils.streams import list_global_generators
 from gossipsim.utils.trees import Tree
@@ -214,6 +214,12 @@ class UserLoopEngine(LoopEngine):
         self._await_gradient(Request(bool(rows), is_plain=bool(rows)))
         if rows:
             self._fill(self._context.X, self._take_plain_step, is_visible=not self.hides_row)
+
+    def iter_optimizers(self, rows: Sequence[int]) -> Iterator[OptimizedRows]:
+        parameters = self._parameters.trainable  # the optimizer does not know their stand-ins
+        if any(map(is_sharded, parameters)):
+            raise ValueError("the strategy reads or writes the optimizer's state, which FSDP has sharded; use gs.train")
+        return (OptimizedRows(self.node.optimizer, parameters, k) for k in rows)
 
     def run_repeatably(self, operation: Callable[[], None], out: Tensor) -> None:
         self.tape.fill(out, operation)
