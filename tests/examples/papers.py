@@ -75,6 +75,7 @@ METHODS = [
 ]
 
 ASYNCHRONOUS = {"ringmaster_lmo": "RingmasterLMO", "a2cid2": "A2CiD2"}
+DEEP = {"ccl": "CCL", "moon": "MOON", "liu_fedmuon": "LiuFedMuon"}
 """The classes, by file, that are compared with their authors' code instead of a recursion."""
 
 

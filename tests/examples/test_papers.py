@@ -18,7 +18,7 @@ import gossipsim as gs
 from gossipsim import testing
 from gossipsim.testing.first_run import parts_of
 from tests.examples import recursions
-from tests.examples.papers import ASYNCHRONOUS, CLIENTS, METHODS, Method
+from tests.examples.papers import ASYNCHRONOUS, CLIENTS, DEEP, METHODS, Method
 from tests.examples.recursions import N
 from tests.helpers import Config, config, spec
 from tests.laws.grids import fingerprints
@@ -110,7 +110,7 @@ def examples_on_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_every_file_is_tested_and_listed() -> None:
     names = {file.stem for file in FOLDER.glob("*.py")}
-    assert names == {method.file for method in METHODS} | set(ASYNCHRONOUS)
+    assert names == {method.file for method in METHODS} | set(ASYNCHRONOUS) | set(DEEP)
     assert [name for name in names if f"({name}.py)" not in (FOLDER / "README.md").read_text()] == []
 
 
