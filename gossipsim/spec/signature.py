@@ -342,7 +342,8 @@ def _find_nested_problems(value: object, path: Path, inside: Collection[str]) ->
     if "class" in value:
         shape_errors = find_shape_problems(value)
         leading = 0 if shape_errors else _count_leading_args(value, path)
-        problems = shape_errors or find_signature_problems(value, offered=inside, leading=leading, inside=inside)
+        offered = {*inside, "step"} if leading and path[-1:] == ("training_step",) else inside
+        problems = shape_errors or find_signature_problems(value, offered=offered, leading=leading, inside=inside)
         return [((*path, *inner), message) for inner, message in problems]
     return [problem for key, item in value.items() for problem in _find_nested_problems(item, (*path, key), inside)]
 

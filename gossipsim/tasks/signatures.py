@@ -64,8 +64,13 @@ def takes_by_name(model: nn.Module, name: str | None) -> bool:
 
 def has_step_parameter(training_step: Callable[..., Any]) -> bool:
     """Whether a function has a parameter `step` after the model and the batch, and no default or partial fills it."""
+    function = getattr(training_step, "forward", training_step)
     try:
-        parameters = get_signature(getattr(training_step, "forward", training_step)).parameters
+        parameters = get_signature(function, follow_wrapped=False).parameters
+        if "step" not in parameters and any(
+            parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()
+        ):
+            parameters = get_signature(function).parameters  # a decorator passes it on
     except ValueError, TypeError:  # compiled code
         return False
     step = parameters.get("step")

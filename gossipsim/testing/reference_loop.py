@@ -60,13 +60,13 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
                 clear_optimizer(optimizer)
             full_batch = sarah is not None and (step - 1) % sarah.every == 0
             samples = draw_batch(full_batch)
-            backward = partial(_backpropagate_batch, parts, model, samples)
+            backward = partial(_backpropagate_batch, parts, model, samples, step - 1)
             draws = torch.Generator().set_state(torch.get_rng_state())
             loss = backward()
             first_pass = _read_pass(model) if needs_closure(optimizer) or may_hide_closure(optimizer) else []
             if sarah is not None:
                 with global_stream(draws):  # both gradients of a difference have the same sample
-                    sarah.replace_gradients(samples, full_batch=full_batch)
+                    sarah.replace_gradients(samples, step - 1, full_batch=full_batch)
             decaying = []
             if precedes_momentum:
                 decaying = list_sgd_groups([optimizer])
@@ -127,10 +127,12 @@ def decentralized_loop(parts: Parts, node: int, steps: int, *, uses_closure: boo
     """
     draw_batch, script = _make_batch_reader(parts, node), _Script(parts, node, steps)
     is_plain = parts.claims.full_participation
+    taken = 0
     with global_stream(generator(parts.run.seed, node, "model")):
         while script.gossip.step < steps if is_plain else script.gossip.wants_gradient():
             script.step_scheduler()
-            backward = partial(_backpropagate_batch, parts, script.model, draw_batch(False))
+            backward = partial(_backpropagate_batch, parts, script.model, draw_batch(False), taken)
+            taken += 1
             if uses_closure:
                 script.optimizer.step(backward)
             else:
@@ -286,11 +288,11 @@ class _SarahEstimator:
         self.model, self.before = model, copy.deepcopy(model)
         self.sums = [torch.zeros_like(p) for p in _list_shared(parts, model)]
 
-    def replace_gradients(self, batch: Batch, *, full_batch: bool) -> None:
+    def replace_gradients(self, batch: Batch, step: int, *, full_batch: bool) -> None:
         if not full_batch:
             for name in self.parts.facts.optimizer.personal.parameters:  # both gradients have their present values
                 self.before.get_parameter(name).data.copy_(self.model.get_parameter(name))
-            _backpropagate_batch(self.parts, self.before, batch)
+            _backpropagate_batch(self.parts, self.before, batch, step)
         pairs = zip(_list_shared(self.parts, self.model), _list_shared(self.parts, self.before), strict=True)
         for k, (p, old) in enumerate(pairs):
             unused, total = p.grad is None, _get_gradient(p)
@@ -306,8 +308,8 @@ def _get_gradient(p: torch.Tensor) -> torch.Tensor:
     return torch.zeros_like(p) if p.grad is None else p.grad
 
 
-def _backpropagate_batch(parts: Parts, model: torch.nn.Module, batch: Batch) -> torch.Tensor:
-    """Backpropagates the loss of a batch, and returns it."""
+def _backpropagate_batch(parts: Parts, model: torch.nn.Module, batch: Batch, step: int) -> torch.Tensor:
+    """Backpropagates the loss of a batch after so many steps, and returns it."""
     model.zero_grad()
     (inputs, targets), accumulate = batch, parts.config.accumulate
     if accumulate > 1 and not is_mean_over_samples(parts.task, parts.task.train.tensors[1]):
@@ -316,7 +318,7 @@ def _backpropagate_batch(parts: Parts, model: torch.nn.Module, batch: Batch) -> 
     for input_chunk, target_chunk in zip(inputs.chunk(accumulate), targets.chunk(accumulate), strict=True):
         with _autocast_mode(parts):
             loss = compute_loss(
-                Problem(parts.task).bind_task(model),
+                Problem(parts.task).bind_task(model, lambda: step),
                 parts.training_loss,
                 model,
                 input_chunk,

@@ -73,9 +73,17 @@ def test_node_counts_only_its_own_steps():
     assert all(steps == list(range(len(steps))) for steps in seen.values())
 
 
-def test_step_with_a_value_keeps_it():
-    results = gs.train(nn.Linear(4, 2), (X, Y), training_step=partial(warm_up, step=100), nodes=1, **OPTIONS)
-    assert results.runs[0].last["train_loss"] == pytest.approx(warm_up(results.model(), (X, Y), 100).item())
+@pytest.mark.parametrize(
+    ("training_step", "step"),
+    [
+        (partial(warm_up, step=100), 100),
+        ({"class": f"{__name__}.warm_up", "params": {"step": 100}}, 100),
+        ({"class": f"{__name__}.warm_up"}, 6),
+    ],
+)
+def test_step_with_a_value_keeps_it(training_step, step):
+    results = gs.train(nn.Linear(4, 2), (X, Y), training_step=training_step, nodes=1, **OPTIONS)
+    assert results.runs[0].last["train_loss"] == pytest.approx(warm_up(results.model(), (X, Y), step).item())
 
 
 @pytest.mark.parametrize(("nodes", "culprits"), [(1, "the evaluations"), (2, "several nodes")])
