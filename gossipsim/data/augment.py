@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -15,8 +14,9 @@ from torch.nn import functional
 from gossipsim.data.vision_transforms import adapt_transform, is_torchvision_transform
 from gossipsim.spec.ranges import NonNegativeInt, Positive, PositiveInt, Probability
 from gossipsim.spec.signature import checked
+from gossipsim.utils.streams import SeedDraws
 
-Generators = torch.Generator | list[torch.Generator]
+Generators = torch.Generator | list[torch.Generator] | SeedDraws
 """The generator of a batch, or one for each of its equal parts: the concatenated batches of several nodes."""
 
 
@@ -47,7 +47,7 @@ class RandomFlip:
     probability: Probability = 0.5
 
     def __call__(self, batch: Tensor, generator: Generators) -> Tensor:
-        draws = _draw_per_image(torch.rand, 1, batch, generator)
+        draws = _draw_per_image(None, 1, batch, generator)
         return torch.where((draws < self.probability).view(-1, 1, 1, 1), batch.flip(-1), batch)
 
 
@@ -84,7 +84,7 @@ class Cutout:
     def __call__(self, batch: Tensor, generator: Generators) -> Tensor:
         inside = []
         for length in batch.shape[-2:]:
-            first = _draw_per_image(partial(torch.randint, length), 1, batch, generator)[0] - self.size // 2
+            first = _draw_per_image(length, 1, batch, generator)[0] - self.size // 2
             pixels = torch.arange(length, device=batch.device)
             inside.append((first <= pixels) & (pixels < first + self.size))
         return batch.masked_fill(inside[0][:, None, :, None] & inside[1][:, None, None, :], 0)
@@ -147,6 +147,8 @@ class Augmentation:
 
     def __call__(self, batch: Tensor, targets: Tensor, classes: int, generator: Generators) -> tuple[Tensor, Tensor]:
         """The new inputs and targets. Class indices that are mixed become probabilities (batch, classes)."""
+        if self.steps and self.takes_many_nodes and batch.is_cuda and not isinstance(generator, SeedDraws):
+            generator = SeedDraws(_list_generators(generator))  # the GPU would idle during a draw for each node
         for step in self._calls:
             if not hasattr(step, "with_targets"):
                 batch = step(batch, generator)
@@ -183,18 +185,36 @@ class Augmentation:
 NO_AUGMENTATION = Augmentation(())
 
 
-def _draw_per_image(draw: Callable[..., Tensor], count: int, batch: Tensor, generator: Generators) -> Tensor:
-    """Random numbers (count, images, 1) on the device of a batch. They are drawn on the CPU, and copied at once."""
-    generators = generator if isinstance(generator, list) else [generator]
-    shape = count, len(batch) // len(generators), 1
-    return torch.cat([draw(shape, generator=own) for own in generators], 1).to(batch.device, non_blocking=True)
+def _list_generators(generator: torch.Generator | list[torch.Generator]) -> list[torch.Generator]:
+    return generator if isinstance(generator, list) else [generator]
+
+
+def _draw_per_image(limit: int | None, count: int, batch: Tensor, generator: Generators) -> Tensor:
+    """Random numbers (count, images, 1) on the device of a batch. They are drawn on the CPU, and copied at once.
+
+    Args:
+        limit: They are integers below it. None: they are in [0, 1).
+    """
+    if isinstance(generator, SeedDraws):
+        images = len(batch) // len(generator)
+        by_node = generator.draw(count * images).reshape(len(generator), count, images)
+        values = by_node.swapaxes(0, 1).reshape(count, len(batch), 1)
+        numbers = torch.from_numpy(values if limit is None else (limit * values).astype(np.int64))
+    else:
+        generators = _list_generators(generator)
+        shape = count, len(batch) // len(generators), 1
+        if limit is None:
+            numbers = torch.cat([torch.rand(shape, generator=own) for own in generators], 1)
+        else:
+            numbers = torch.cat([torch.randint(limit, shape, generator=own) for own in generators], 1)
+    return numbers.to(batch.device, non_blocking=True)
 
 
 def _crop_randomly(padded: Tensor, shape: torch.Size, generator: Generators) -> Tensor:
     """Crops each image to `shape` (batch, channels, height, width), at a random place of its own."""
     count, channels, height, width = shape
     max_offset = padded.shape[-1] - width
-    offsets = _draw_per_image(partial(torch.randint, max_offset + 1), 2, padded, generator)
+    offsets = _draw_per_image(max_offset + 1, 2, padded, generator)
     rows = offsets[0] + torch.arange(height, device=padded.device)
     columns = offsets[1] + torch.arange(width, device=padded.device)
     image = torch.arange(count, device=padded.device).view(-1, 1, 1, 1)

@@ -156,6 +156,32 @@ def draw_by_key(seed: int, purpose: str, keys: NDArray[np.int64]) -> NDArray[np.
     return (bits >> np.uint64(11)) / 2.0**53  # the 53 bits that float64 holds exactly, so never rounded up to 1
 
 
+class SeedDraws:
+    """Random numbers for several streams at once, without an operation of torch for each.
+
+    They are a function of each stream's seed, which then counts up. So the stream is still all the state.
+
+    Args:
+        streams: Results of :func:`generator` on the CPU. What they draw themselves changes, too.
+    """
+
+    def __init__(self, streams: Sequence[torch.Generator]) -> None:
+        seeds = [stream.initial_seed() or draw_seed(stream) for stream in streams]  # a new stream has the seed 0
+        for stream, seed in zip(streams, seeds, strict=True):
+            stream.manual_seed(seed + 1)
+        self._starts = _splitmix64(np.array(seeds, dtype=np.uint64))[:, None]
+        self._used = 0
+
+    def __len__(self) -> int:
+        return len(self._starts)
+
+    def draw(self, count: int) -> NDArray[np.float64]:
+        """The next numbers in [0, 1) of each stream, (streams, count)."""
+        positions = np.arange(self._used, self._used + count, dtype=np.uint64)
+        self._used += count
+        return (_splitmix64(self._starts + positions * _GOLDEN_GAMMA) >> np.uint64(11)) / 2.0**53
+
+
 def _splitmix64(z: Integers) -> Integers:
     """The output function of SplitMix64."""
     z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)

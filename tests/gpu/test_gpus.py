@@ -122,7 +122,7 @@ def test_gpu_run_equals_cpu_run(name: str, tmp_path: Path) -> None:
     if name.startswith("FW, nuclear ball by Lanczos"):  # later a gradient is 0, and then every point is a best vertex
         config["trainer"] = with_params(config["trainer"], steps=2)
     (there,) = _run(config, tmp_path, processes=1).runs
-    if not name.startswith(DROPOUT):
+    if not (name.startswith(DROPOUT) or "augment" in config["trainer"]["params"]):  # these draw other numbers
         (here,) = _run(config, tmp_path, "cpu", processes=1).runs
         assert there.last["train_loss"] == pytest.approx(here.last["train_loss"], rel=1e-4)
         assert np.allclose(there.parameters(), here.parameters(), rtol=1e-3, atol=1e-4)

@@ -1,5 +1,6 @@
 """The operations of a round on a GPU do not grow with the number of nodes, and only records make the host wait."""
 
+import itertools
 import math
 
 import pytest
@@ -9,8 +10,10 @@ from torch import nn
 import gossipsim as gs
 from gossipsim.compression import Identity, PerLayer, Sign, TopK
 from gossipsim.compression.wire_format import WireFormat
+from gossipsim.data.augment import Augmentation, RandomCrop, RandomFlip
 from gossipsim.mixing import messages
 from gossipsim.trainers.loop import TrainingLoop
+from gossipsim.utils.streams import generator
 from gossipsim.world import World
 from gossipsim.world.transport import SingleProcessTransport
 from tests.gpu import pretended
@@ -19,6 +22,7 @@ from tests.helpers import spec
 IMAGES = torch.randn(64, 1, 4, 4, generator=torch.Generator().manual_seed(0)), torch.arange(64) % 2
 
 SETTINGS = {
+    "crops and flips": {"augment": [RandomCrop(1), RandomFlip()]},
     "CHOCO": {"strategy": gs.strategies.CHOCO(TopK(0.2), gamma=0.5), "optimizer": "gossipsim.optim.Muon"},
     "fused, lost messages": {"optimizer": spec("torch.optim.Adam", fused=True), "links": gs.network.Links(drop=0.3)},
 }
@@ -54,8 +58,25 @@ def test_rounds_take_the_same_operations_for_more_nodes_and_wait_once_per_record
         run = gs.train(build_model, IMAGES, nodes=nodes, device="cuda", engine="stacked", **options).runs[0]
     assert kernels[0].count == kernels[1].count
     assert max(waits) <= 1
-    on_cpu = gs.train(build_model, IMAGES, nodes=16, device="cpu", engine="loop", **options).runs[0]
-    assert run.last["train_loss"] == pytest.approx(on_cpu.last["train_loss"], rel=1e-3)
+    device = "cuda" if "augment" in options else "cpu"  # a CPU draws other crops
+    loop = gs.train(build_model, IMAGES, nodes=16, device=device, engine="loop", **options).runs[0]
+    assert run.parameters() == pytest.approx(loop.parameters(), abs=1e-4)
+
+
+def test_crops_and_flips_are_uniform_and_follow_only_the_stream_of_their_node(gpu):
+    augment = Augmentation([RandomCrop(1), RandomFlip()])
+    images = torch.arange(1.0, 10).view(1, 1, 3, 3).expand(1800, 1, 3, 3).cuda()
+    streams = [generator(0, node, "augment") for node in range(2)]
+    first, _ = augment(images, images, 0, streams)
+    resumed = torch.Generator().set_state(streams[1].get_state())
+    second, _ = augment(images, images, 0, streams)
+    alone, _ = augment(images[:900], images, 0, resumed)
+    assert torch.equal(alone, second[900:])
+    parts = torch.cat([first, second]).cpu().view(4, 900, 9)
+    _, outcomes, counts = parts.view(-1, 9).unique(dim=0, return_inverse=True, return_counts=True)
+    assert counts.tolist() == pytest.approx([200] * 18, abs=55)  # four standard deviations
+    for a, b in itertools.combinations(outcomes.view(4, 900), 2):
+        assert (a == b).sum() < 80  # 50 by chance
 
 
 class Halved(TopK):
