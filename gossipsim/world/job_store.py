@@ -56,8 +56,6 @@ def watch_progress(store: Store, timeout: float, rank: int, ranks: Sequence[int]
 
 def connect_again(store: Store) -> Store:
     """A second connection for a thread, since each serves one request at a time. It outlasts a frozen store."""
-    if not hasattr(store, "clone"):  # older versions of torch
-        return store
     second: Store = store.clone()
     second.set_timeout(timedelta(days=7))
     return second

@@ -86,7 +86,7 @@ def test_kernels_of_resnet_20_do_not_grow_with_the_nodes(driver):
         assert driver.waits == []
         assert exchange.count == (2 if count > 1 else 0)
         counts[count] = step.count
-    assert counts[8] == counts[4] < 3 * counts[1]  # 378 and 162 with torch 2.15
+    assert counts[8] == counts[4] < 3 * counts[1]
 
 
 @pytest.mark.slow

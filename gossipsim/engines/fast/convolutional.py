@@ -90,7 +90,7 @@ def _convolve_faster(
     groups: int = 1,
 ) -> Tensor:
     if weight.shape[2:] == (1, 1) and to_pair(stride) != (1, 1) and weight.shape[1] % 16:
-        x = x.contiguous()  # in channels_last, torch 2.15 corrupts memory if such channels do not fill a register
+        x = x.contiguous()  # in channels_last, torch can corrupt memory if such channels do not fill a register
     elif x.dim() == 4:
         x, strides = x.contiguous(memory_format=torch.channels_last), to_pair(stride)
         is_plain = groups == 1 and to_pair(dilation) == (1, 1) and not isinstance(padding, str)
