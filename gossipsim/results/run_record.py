@@ -13,11 +13,11 @@ from gossipsim.results.manifest import INPUTS, RUN_RECORD
 from gossipsim.results.states import NEXT_STATES, RESULT_STATES, get_run_state
 from gossipsim.utils.processes import Process
 
-REVISION = 14
+REVISION = 15
 """The revision of new runs. A release that changes results raises it, and CHANGELOG.md says which runs are wrong."""
 
-PREVIOUS_REVISION = 13
-"""The revision of the last release. Its runs can be skipped or resumed, unlike earlier ones."""
+PREVIOUS_REVISION = 14
+"""The revision of the last release. Its runs are reused unless a correction affects them, and older ones never are."""
 
 
 @dataclass(frozen=True)

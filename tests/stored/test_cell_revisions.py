@@ -88,23 +88,6 @@ def test_a_cell_is_trained_again_if_one_seed_cannot_be_compared():
     assert list_revisions(train_on(Y, seeds=[0, 1], exp_id=1)) == [{0: NEW, 1: NEW}]
 
 
-def square(x):
-    return (x - 1).square().sum()
-
-
-def test_a_run_of_minimize_with_an_unchecked_trace_is_trained_again(capsys):
-    def minimize():
-        return gs.minimize(square, torch.zeros(2), nodes=2, steps=2, lr=0.1, name="study", resume=True)
-
-    first = minimize()
-    assert minimize().directory == first.directory
-    backdate(13)
-    before = read_files(first.directory)
-    assert list_revisions(minimize()) == [{0: NEW}]
-    assert "traced its functions wrongly; its results are kept" in " ".join(capsys.readouterr().out.split())
-    assert read_files(first.directory) == before
-
-
 def test_a_further_seed_trains_the_whole_cell_again():
     train()
     backdate(OLD)

@@ -58,4 +58,5 @@ Rounds outside of a run
 For a later resume
     inputs            the record of a run's inputs
     start_digests     the digests of its samples and initial model
+    corrections       those that affect a run of the last release
 """

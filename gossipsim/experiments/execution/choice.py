@@ -196,7 +196,8 @@ def _suggest_results(runs: Sequence[RunSpec], experiments: Sequence[Path]) -> st
     for experiment in experiments:
         directories = read_run_directories(experiment)
         stored = filter(None, (Work.read(run, directories[run.key]) for run in runs if run.key in directories))
-        if count := sum(work.is_result and not explain_unusable_revision(work.run, work.record) for work in stored):
+        results = [work for work in stored if work.is_result]
+        if count := sum(not explain_unusable_revision(work.run, work.directory, work.record) for work in results):
             share = "all" if count == len(runs) else f"{count} of"
             resume = spell_option("resume", True)
             return f"{experiment} already has results of {share} these runs; to use them, add {resume}"

@@ -12,6 +12,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from gossipsim.experiments.builder.corrections import find_correction
 from gossipsim.experiments.builder.inputs import explain_changed_inputs
 from gossipsim.results.existing import (
     compute_plan_key,
@@ -39,9 +40,6 @@ LENGTH_PARAMS = ("steps", "epochs")
 
 EARLIER_REVISION = "it was trained by an earlier version of gossipsim"
 PARTIAL_CELL = f"{EARLIER_REVISION}, and its cell needs further runs"
-
-UNCHECKED_TRACES_REVISION = 13
-"""The revision in which `gs.minimize` used a trace without comparing it with the user's function."""
 
 
 @dataclass(frozen=True)
@@ -95,20 +93,20 @@ class Work:
         return not self.list_changed_files() and not self.explain_mismatch()
 
 
-def explain_unusable_revision(run: RunSpec, record: RunRecord) -> str | None:
+def explain_unusable_revision(run: RunSpec, directory: Path, record: RunRecord) -> str | None:
     """Why the revision of a stored run rules out its reuse; None if it does not."""
     if record.revision > REVISION:
         return "it was trained by a later version of gossipsim"
     if record.revision < PREVIOUS_REVISION:
         return EARLIER_REVISION
-    if record.revision == UNCHECKED_TRACES_REVISION and run.task["class"].endswith(".FunctionTask"):
-        return f"{EARLIER_REVISION}, which may have traced its functions wrongly"
+    if record.revision < REVISION and (correction := find_correction(run, directory)):
+        return f"{EARLIER_REVISION}, and the correction {correction} in CHANGELOG.md may affect it"
     return None
 
 
 def explain_mismatch(run: RunSpec, directory: Path, record: RunRecord) -> str | None:
     """Why a stored run of any length has an unusable revision or other inputs than a current one; None if not."""
-    if reason := explain_unusable_revision(run, record):
+    if reason := explain_unusable_revision(run, directory, record):
         return reason
     for name, spec in run.metrics.items():  # `metrics` are not in the key
         if not all(path in str(record.metrics.get(name)) for path in find_object_paths(spec)):
