@@ -29,7 +29,7 @@ def run_job(folder: Path, ranks: int, *arguments: object) -> str:
 def run_checks(folder: Path, ranks: int, module: str) -> None:
     """Calls the functions that a module lists for this number of ranks, on every rank of one job."""
     checks = importlib.import_module(f"tests.integrations.{module}")
-    group = {1: "IN_ONE_PROCESS", 3: "ON_THREE_RANKS", 4: "ON_FOUR_RANKS"}[ranks]
+    group = {1: "IN_ONE_PROCESS", 2: "ON_TWO_RANKS", 3: "ON_THREE_RANKS", 4: "ON_FOUR_RANKS"}[ranks]
     output = run_job(folder, ranks, __file__, checks.__name__, group)
     assert output.count("check passed") == ranks * len(getattr(checks, group))
 

@@ -272,8 +272,8 @@ def errors_of_pytorch_may_be_caught_in_the_step_the_optimizer_and_the_strategy()
             super().round(nodes, mix)
             fail()
 
-    net = fit(GOSSIP | {"strategy": CatchingStrategy()}, Catching(), max_epochs=1).model.net
-    assert_same_weights(net, replay(net)[-1])
+    caught = fit({"strategy": CatchingStrategy()}, Catching(), max_epochs=1).model
+    assert_same_weights(caught, fit({}, max_epochs=1).model, exact=True)
 
 
 class Pruning(Module):
@@ -305,7 +305,7 @@ def changes_in_validation_hooks_stay_and_resume() -> None:
         saver = ModelCheckpoint("saved", "{epoch}", **options)
         return fit(settings, Pruning(), resume, num_sanity_val_steps=0, callbacks=[saver]).model
 
-    for settings in (GOSSIP, DILOCO, {"strategy": gs.strategies.FedAvg(4)}):
+    for settings in ({"strategy": "DPSGD"}, DILOCO, {"strategy": gs.strategies.FedAvg(4)}):
         module = fit_pruning(settings)
         for name in ("layers.0.weight", "layers.2.running_var", "layers.3.weight"):
             mean = torch.stack(reference.gather(torch.tensor(module.continued[name]))).mean(0)
@@ -350,15 +350,16 @@ class Unfreezing(Module):
 
 
 def unfreezing_and_new_optimizers_continue_from_the_mean_and_resume() -> None:
+    diloco = {"strategy": gs.strategies.DiLoCo(4)}  # an epoch ends within a round
     for replaces in (False, True):
-        trainer = fit(DILOCO, Unfreezing(replaces_optimizer=replaces), max_epochs=3)
+        trainer = fit(diloco, Unfreezing(replaces_optimizer=replaces), max_epochs=3)
         module = trainer.model
         before, after = torch.tensor(module.rows)
         reference.assert_is_mean([after], before)
-        assert trainer.strategy.gossip.step == 12
+        assert trainer.strategy.gossip.step == 18
         assert not torch.equal(module.net.layers[0].weight, Net().layers[0].weight)
         reference.assert_same_on_all_ranks(module)
-        resumed = fit(DILOCO, Unfreezing(replaces_optimizer=replaces), "saved/epoch=1.ckpt", max_epochs=3).model
+        resumed = fit(diloco, Unfreezing(replaces_optimizer=replaces), "saved/epoch=1.ckpt", max_epochs=3).model
         assert_same_weights(resumed, module, exact=True)
 
 
@@ -513,6 +514,12 @@ def nodes_of_two_ranks_equal_a_plain_loop_and_resume() -> None:
     assert_same_weights(fit(DILOCO | pairs).model, fit(DILOCO | pairs, resume="saved/epoch=0.ckpt").model, exact=True)
 
 
+ON_TWO_RANKS = [
+    errors_of_pytorch_may_be_caught_in_the_step_the_optimizer_and_the_strategy,
+    changes_in_validation_hooks_stay_and_resume,
+    weights_that_validation_moves_back_change_nothing,
+    unfreezing_and_new_optimizers_continue_from_the_mean_and_resume,
+]
 ON_THREE_RANKS = [
     all_reduce_equals_ddp,
     gossip_equals_a_plain_loop_and_validates_and_saves_the_mean,
@@ -527,10 +534,6 @@ ON_THREE_RANKS = [
     checkpoints_after_an_exception_and_after_sigterm_resume,
     max_time_stops_all_ranks_at_one_step_without_broadcasts,
     average_in_a_list_of_tensors_is_saved_as_its_mean_and_resumes,
-    errors_of_pytorch_may_be_caught_in_the_step_the_optimizer_and_the_strategy,
-    changes_in_validation_hooks_stay_and_resume,
-    weights_that_validation_moves_back_change_nothing,
-    unfreezing_and_new_optimizers_continue_from_the_mean_and_resume,
     fabric_finds_an_average_in_the_state,
     fabric_all_reduce_equals_ddp,
     fabric_gossip_equals_a_plain_loop_and_saves_the_mean,

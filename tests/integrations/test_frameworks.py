@@ -22,6 +22,11 @@ def test_integration_passes_its_checks(module: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_hooks_of_lightning_may_catch_errors_and_change_the_training(tmp_path: Path) -> None:
+    run_checks(tmp_path, 2, "lightning_checks")
+
+
+@pytest.mark.slow
 def test_each_framework_runs_freely_resumes_and_saves_the_mean(tmp_path: Path) -> None:
     run_checks(tmp_path, 3, "table_checks")
 
