@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from gossipsim.data.vision_transforms import adapt_transform, is_torchvision_transform
+from gossipsim.spec.config import ConfigError
 from gossipsim.spec.ranges import NonNegativeInt, Positive, PositiveInt, Probability
 from gossipsim.spec.signature import checked
 from gossipsim.utils.streams import SeedDraws
@@ -117,7 +118,7 @@ class Augmentation:
     """Applies several augmentations in order.
 
     Args:
-        steps: Callables (batch, generator) -> batch, objects with a method `with_targets`, like :class:`Mixup`, or
+        steps: Callables (inputs, generator) -> inputs, objects with a method `with_targets`, like :class:`Mixup`, or
             transforms of torchvision.
 
     Attributes:
@@ -163,6 +164,7 @@ class Augmentation:
 
         Raises:
             ValueError: The inputs are not a tensor, or there are no targets to mix.
+            ConfigError: A step has not returned a tensor.
         """
         parts = list(batch) if isinstance(batch, tuple | list) else [batch]
         if not (parts and isinstance(parts[0], Tensor)):
@@ -177,6 +179,10 @@ class Augmentation:
             parts[:] = self(parts[0], parts[1], classes, generator)
         else:
             raise ValueError("augment mixes targets, so training_step must get a pair (inputs, targets) of tensors")
+        if not isinstance(parts[0], Tensor):  # no check before the run may call the user's function
+            problem = "it gets only the inputs, even with training_step, and must return them as one tensor"
+            remedy = "change targets or make several views in training_step"
+            raise ConfigError([f"augment: {problem}, but has returned a {type(parts[0]).__name__}; {remedy}"])
         if isinstance(batch, Tensor):
             return parts[0]
         return getattr(batch, "_make", type(batch))(parts)

@@ -85,6 +85,7 @@ def test_mixup_of_torchvision_mixes_images_and_classes_alike():
     ("data", "options", "message"),
     [
         ([{"x": image} for image in IMAGES], {"augment": gs.data.RandomFlip()}, "augment needs.*training_step"),
+        ((IMAGES, LABELS), {"augment": lambda x, generator: (x, x)}, "augment: .*only the inputs.*training_step"),
         ((IMAGES, LABELS), {"label_smoothing": 0.1}, "label_smoothing.*training_step.*cross_entropy"),
     ],
 )
