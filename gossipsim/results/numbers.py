@@ -77,6 +77,8 @@ def format_number(mean: float, metric: str = "", std: float | None = None) -> st
 
     >>> format_number(20480, "bytes_sent"), format_number(0.98765432), format_number(0.91234, std=0.00456)
     ('20.48 kB', '0.9877', '0.9123 ± 0.0046')
+    >>> format_number(2_598_000, "bytes_sent", std=4.2), format_number(2_600_000, "bytes_sent", std=4200)
+    ('2.598 MB', '2.600 ± 0.004 MB')
     """
     return format_numbers([Summary(1, mean, std)], metric)[0].to_text()
 
@@ -93,7 +95,12 @@ def _split_exponent(mean: float, spread: float | None) -> Number:
 def _split_bytes(mean: float, spread: float | None) -> Number:
     units = ("B", "kB", "MB", "GB", "TB")
     power = next((power for power in range(len(units)) if abs(mean) < 1000 ** (power + 1)), len(units) - 1)
-    return Number(f"{mean / 1000**power:.4g}", format_spread(spread / 1000**power) if spread else "", unit=units[power])
+    size = mean / 1000**power
+    decimals = max(4 - len(f"{abs(size):.0f}"), 0)
+    deviation = round((spread or 0.0) / 1000**power, decimals)
+    if not deviation:  # seeds often differ by a few bytes, which is less than the rounding of the mean
+        return Number(f"{size:.4g}", unit=units[power])
+    return Number(f"{size:.{decimals}f}", f"{deviation:.{decimals}f}", unit=units[power])
 
 
 def clean_spread(mean: float | None, spread: float | None) -> float | None:
@@ -103,16 +110,14 @@ def clean_spread(mean: float | None, spread: float | None) -> float | None:
     return spread
 
 
-def format_spread(spread: float | None, decimals: int | None = None) -> str:
-    """A spread without an exponent, by default with two digits. It gets more `decimals` if it would show as zero.
+def format_spread(spread: float | None, decimals: int) -> str:
+    """A spread without an exponent. It gets more `decimals` if it would show as zero.
 
-    >>> format_spread(0.0123, 3), format_spread(2.6e-5, 3), format_spread(2.6e-5), format_spread(123.0)
-    ('0.012', '0.00003', '0.000026', '120')
+    >>> format_spread(0.0123, 3), format_spread(2.6e-5, 3)
+    ('0.012', '0.00003')
     """
     if spread is None:
         return ""
-    if decimals is None:
-        return f"{Decimal(f'{spread:.2g}'):f}" if math.isfinite(spread) else str(spread)
     if spread and not round(spread, decimals):
         return f"{Decimal(f'{spread:.1g}'):f}"
     return f"{spread:.{decimals}f}"

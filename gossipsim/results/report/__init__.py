@@ -19,6 +19,7 @@ Tables
     costs              costs of targets, and real traffic
     requested          the tables that users ask for
     typesetting        LaTeX, Markdown and CSV
+    latex_layout       the widths with which a table fits a page
 
 What figures and interactive curves share
     curves             the curve of a cell

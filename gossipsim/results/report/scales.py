@@ -10,6 +10,7 @@ from gossipsim.results.cells import Run
 from gossipsim.results.metrics import COST_AXES, is_never_negative, prefers_log_scale
 from gossipsim.results.recorded_run import read_epsilon
 from gossipsim.results.report.curves import Curve
+from gossipsim.results.run_metrics import resolve_metric
 
 _MIN_LOG_RATIO = 5.0  # ratio of the largest to the smallest value from which a log axis is clearer
 _MIN_LOG_COST_RATIO = 20.0  # the same for the lengths of curves along a cost axis
@@ -49,6 +50,12 @@ def shows_start(curves: Sequence[Curve]) -> bool:
     means = np.concatenate([line.mean for line in curves])
     full_range = float(means.min()), float(means.max())
     return trim_untrained_range(curves, *full_range, bands=False, hidden=False) == full_range
+
+
+def is_bounded(curves: Sequence[Curve], metric: str) -> bool:
+    """Whether these are curves of an accuracy from 0 to 1."""
+    is_accuracy = "accuracy" in resolve_metric(metric).field
+    return is_accuracy and all(line.mean.min() >= 0 and line.mean.max() <= 1 for line in curves if line.mean.size)
 
 
 def add_margin(low: float, high: float) -> tuple[float, float]:

@@ -162,7 +162,7 @@ class Standing:
         if self.duel is None or not self.ranking.has_arrived(self.duel.rival):
             return f"{self._name_at_best(best)} {result}"
         if self.ranking.is_best(self.duel.rival):
-            return f"{self._list_names([best, self.duel.rival])} tie: each {result}"
+            return f"{self.list_names([best, self.duel.rival])} tie: each {result}"
         speed = _format_speed(self.duel.rival, race).removesuffix(" steps")
         return f"{self._name_at_best(best)} {result}; {self._name_at_best(self.duel.rival)} needs {speed}"
 
@@ -255,10 +255,14 @@ class Standing:
         """The cells besides the rival that the best one is not shown to beat. With one seed, it beats none."""
         doubts = [doubt for doubt in self.ranking.close_doubts if self.duel and doubt.cell is not self.duel.rival]
         if level := [doubt.cell for doubt in doubts if doubt.reason == "equal"]:
-            yield f"The best is level with {self._list_names(level)}."
+            yield f"The best is level with {self.list_names(level)}."
         uncertain = [doubt.cell for doubt in filter(self._needs_words, doubts)]
-        if uncertain and len(self.ranking.best.complete) > 1:
-            yield f"The lead is uncertain against {self._list_names(uncertain)}."
+        if not uncertain or len(self.ranking.best.complete) == 1:
+            return
+        if self.duel and self.duel.doubt and self.duel.doubt.reason in ("chance", "equal"):  # no lead has been stated
+            yield f"{self._name(self.ranking.best)} is not clearly ahead of {self.list_names(uncertain)} either."
+        else:
+            yield f"The lead is uncertain against {self.list_names(uncertain)}."
 
     def list_stated(self) -> Iterator[str]:
         """The cost and the reason of the doubt that its sentence states. They need no caveat."""
@@ -278,7 +282,7 @@ class Standing:
             return
         best = ranking.best
         rival = self.duel.rival if self.duel else best
-        pair = self._list_names([best, rival])
+        pair = self.list_names([best, rival])
         if ranking.race and self.duel and self.duel.gap and self.duel.gap.factor:
             yield f"The costs of {pair} differ by {self.duel.gap.format_size()}."
         if self.opening.over == "spectral_gap" or list(self.settings) == [TOPOLOGY]:
@@ -287,17 +291,28 @@ class Standing:
                 yield f"The spectral gaps of {pair} are {first:.2g} and {second:.2g}."
         further = [(single.name, single.cell) for single in self.single_nodes if single.fits(best)][:MAX_NAMES]
         unnamed = [cell for cell in ranking.ranked[1:] if cell is not rival and cell is not self._first_behind]
-        further += [
-            (self._name(cell), cell) for cell in unnamed[-1:] if not ranking.has_arrived(cell) and not self._span
-        ]
+        for cell in unnamed:
+            is_worst = cell is unnamed[-1] and not ranking.has_arrived(cell) and not self._span
+            if is_worst or cell is self._best_cheaper:
+                further.append((self._name(cell), cell))
         if further:
             cost = self._choose_cost([best, *(cell for _, cell in further)])
             yield f"For comparison: {'; '.join(f'{self._format(cell, cost)} with {name}' for name, cell in further)}."
         missing = [cell for cell in ranking.cells if cell.is_biased(self.metric)]
         if missing and is_cost(self.metric):
-            yield f"Not every seed reaches the target with {self._list_names(missing)}."
+            yield f"Not every seed reaches the target with {self.list_names(missing)}."
         if self.cut:
             yield "The curves are compared where the shortest one ends, and the tables have their final values."
+
+    @cached_property
+    def _best_cheaper(self) -> Cell | None:
+        """The best of the cells that have cost less than the winner. It may be as good, and thus the better choice."""
+        best = self.ranking.best
+        for cell in self.ranking.ranked[1:]:
+            cost = self._choose_cost([best, cell])
+            if cost and (cell.statistics(cost)[0] or 0.0) < (best.statistics(cost)[0] or 0.0):
+                return cell
+        return None
 
     def _describe_range(self) -> str:
         ordered = sorted(self.ranking.ranked, key=lambda cell: cell.statistics(self.metric)[0] or 0.0)
@@ -351,7 +366,7 @@ class Standing:
             return f"{line} ({self._name_point(cell)})"
         return f"{line} at its best ({self._name_point(cell)})"
 
-    def _list_names(self, cells: Sequence[Cell]) -> str:
+    def list_names(self, cells: Sequence[Cell]) -> str:
         return join_names(list(dict.fromkeys(map(self._name, cells))))
 
 

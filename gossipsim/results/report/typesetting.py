@@ -7,7 +7,6 @@ become math. Other letters are kept. If pdflatex cannot typeset one, a comment i
 from __future__ import annotations
 
 import itertools
-import math
 import re
 import shutil
 import textwrap
@@ -24,6 +23,16 @@ from gossipsim.results.numbers import Spread
 from gossipsim.results.report.composition import Composition
 from gossipsim.results.report.costs import build_cost_table
 from gossipsim.results.report.facets import list_settings
+from gossipsim.results.report.latex_layout import (
+    Layout,
+    choose_layout,
+    format_width,
+    measure_number,
+    measure_text,
+    size_labels,
+    size_numbers,
+    split_word,
+)
 from gossipsim.results.report.style import Styles
 from gossipsim.results.report.tables import (
     Table,
@@ -51,11 +60,7 @@ _MATH_SYMBOLS = {"±": r"\pm", "×": r"\times", "≤": r"\leq", "≥": r"\geq", 
 _MATH_SYMBOLS |= {"↑": r"\uparrow", "↓": r"\downarrow"}
 _LATIN_END = "\u017f"
 _MISSING_LATIN = "«»ÐÞðþĄąĐđĘęĦħĮįĸĿŀŉŊŋŦŧŲų"  # pdflatex stops at these in its default font encoding
-_PAGE_LETTERS, _COLUMN_GAP = 92, 2.4  # digits in 6.5 inches at 10 points, and between two columns
-_LETTER_WIDTHS = dict.fromkeys(" .,:[]()iljft", 0.65) | dict.fromkeys("mw+-±=<%", 1.55)  # others are about 1
-_PAGE_LINES = 50
-_TIGHT_GAP = 1.2
-_MIN_LABEL_LETTERS = 14  # of a label that wraps
+_MIN_NOTE_WIDTH = 215.0  # points
 
 
 def write_paper_tables(results: Study, metric: str | None = None) -> list[Path]:
@@ -113,7 +118,7 @@ def fit_paper_table(cells: Sequence[Cell], lead: Lead, spread: Spread = "std") -
     table = build_paper_table(cells, lead)
     deciding = {*lead.scores, *(race.cost for race in lead.races)}
     for metric in reversed(table.metrics):
-        if metric not in deciding and len(table.metrics) > 1 and not _fits_page(table, spread):
+        if metric not in deciding and len(table.metrics) > 1 and not _fits_page(table, spread, may_shrink=False):
             table = table.drop_metric(metric)
     if not _fits_page(table, spread):
         table = table.drop_labels("tuned")  # tables/winners has these values
@@ -123,18 +128,20 @@ def fit_paper_table(cells: Sequence[Cell], lead: Lead, spread: Spread = "std") -
     return table
 
 
-def _fits_page(table: Table, spread: Spread = "std") -> bool:
+def _fits_page(table: Table, spread: Spread = "std", *, may_shrink: bool = True) -> bool:
+    """Whether all columns stand side by side. With `may_shrink`, they may need a smaller font."""
     table = table.condense()
-    label_widths, widths = _measure_columns(table, table.format_entries(spread))
-    return _choose_layout(label_widths, widths)[2] == len(widths)
+    layout = _lay_out(table, table.format_entries(spread))
+    return len(layout.parts) == 1 and layout.spare_width >= 0 and (may_shrink or not layout.is_small)
 
 
 def _format_winners_latex(rows: Sequence[Sequence[str]]) -> str:
-    # The braces keep a leading bracket from becoming an argument of the line break before it.
-    head, *body = (" & ".join(f"{{{escape_latex(text)}}}" for text in row) + r" \\" for row in rows)
-    begin = r"\begin{tabular}{p{0.27\textwidth}rllp{0.22\textwidth}}"  # long names and lists wrap
-    comment = r"% Needs \usepackage{booktabs}."
-    return "\n".join([comment, begin, r"\toprule", head, r"\midrule", *body, r"\bottomrule", r"\end{tabular}"])
+    head, *body = rows
+    layout = choose_layout([size_labels(title, texts) for title, *texts in zip(*rows, strict=True)], [])
+    begin, end = layout.enclose("tabular")
+    lines = [r"% Needs \usepackage{booktabs}.", begin, r"\toprule", format_latex_head(head, [], layout), r"\midrule"]
+    lines += [format_latex_row(row, [], layout) for row in body]
+    return "\n".join([*lines, r"\bottomrule", end])
 
 
 def _format_winners_markdown(rows: Sequence[Sequence[str]]) -> str:
@@ -143,126 +150,122 @@ def _format_winners_markdown(rows: Sequence[Sequence[str]]) -> str:
 
 
 def format_latex(table: Table, *, spread: Spread = "std", origin: str = "", may_break: bool = False) -> str:
-    """A booktabs ``tabular`` with the best values in bold. Columns that exceed a page continue below.
+    """A booktabs ``tabular`` with the best values in bold. It fits the text width of a plain ``article``.
 
     Args:
         may_break: Return a ``longtable`` if it is longer than a page. That cannot stand in a float.
     """
     table = table.condense()
     note = table.note(best="Bold", spread=SPREADS[spread])
-    tabular = _format_tabular(table, spread)
-    if breaks := may_break and tabular.count("\n") > _PAGE_LINES:
-        tabular = re.sub(r"(?m)^\\(begin|end)\{tabular\}", r"\\\1{longtable}", tabular)
-    comments = [origin, note, *table.caveats, rf"Needs \usepackage{{booktabs{', longtable' * breaks}}}."]
-    if missing := sorted(character for character in set(tabular) if not _is_known_to_pdflatex(character)):
-        comments.append(f"Needs XeLaTeX or LuaLaTeX, with fontspec and a font that has: {' '.join(missing)}")
+    texts = table.format_entries(spread)
+    layout = _lay_out(table, texts)
+    lines = _format_latex_lines(table, texts, layout)
+    is_long = may_break and layout.exceeds_page(row.labels for row in table.rows)
+    begin, end = layout.enclose("longtable" if is_long else "tabular")
+    tabular = "\n".join([begin, *lines, end, ""])
+    comments = [origin, note, *table.caveats, *list_latex_requirements(tabular, is_long=is_long)]
     return "".join(f"% {' '.join(text.split())}\n" for text in comments if text) + tabular
+
+
+def list_latex_requirements(tabular: str, *, is_long: bool) -> list[str]:
+    """Sentences on the packages and the engine that a table needs."""
+    requirements = [rf"Needs \usepackage{{booktabs{', longtable' * is_long}}}."]
+    if missing := sorted(character for character in set(tabular) if not _is_known_to_pdflatex(character)):
+        requirements.append(f"Needs XeLaTeX or LuaLaTeX, with fontspec and a font that has: {' '.join(missing)}")
+    return requirements
 
 
 def _is_known_to_pdflatex(character: str) -> bool:
     return character < _LATIN_END and character not in _MISSING_LATIN
 
 
-def _measure_columns(table: Table, texts: Sequence[Sequence[Text | None]]) -> tuple[list[int], list[int]]:
-    """The widths of the labels and of the numbers."""
-    label_widths = [
-        max(map(_measure_text, column))
-        for column in zip(table.headings, *(row.labels for row in table.rows), strict=True)
-    ]
-    widths = [
-        max(map(_measure_text, [title, *(text.to_text() + text.suffix for text in column if text)]))
-        for title, *column in zip(_list_short_titles(table), *texts, strict=True)
-    ]
-    return label_widths, widths
+def _lay_out(table: Table, texts: Sequence[Sequence[Text | None]]) -> Layout:
+    label_columns = zip(table.headings, *(row.labels for row in table.rows), strict=True)
+    labels = [size_labels(title, column) for title, *column in label_columns]
+    numbers = []
+    for index, title in enumerate(_list_short_titles(table)):
+        entries = filter(None, (row[index] for row in texts))
+        widths = [measure_number(text.to_text() + text.suffix, is_bold=text.bold) for text in entries]
+        if len(table.column_axes) > 1 and index < len(table.column_values):  # the heading of its group needs room, too
+            groups = [values[0] for values in table.column_values]
+            widths.append(measure_text(f" {groups[index]} ") / groups.count(groups[index]))
+        numbers.append(size_numbers(title, widths))
+    return choose_layout(labels, numbers)
 
 
-def _format_tabular(table: Table, spread: Spread) -> str:
-    texts = table.format_entries(spread)
-    label_widths, widths = _measure_columns(table, texts)
-    gap, limit, size = _choose_layout(label_widths, widths)
-    formats = ["l" if width <= limit else f"p{{{limit / 2:g}em}}" for width in label_widths] + ["c"] * size
-    separator = "" if gap == _COLUMN_GAP else rf"@{{\hspace{{{gap / 2:g}em}}}}"
-
-    lines = [rf"\begin{{tabular}}{{{separator.join(formats)}}}", r"\toprule"]
+def _format_latex_lines(table: Table, texts: Sequence[Sequence[Text | None]], layout: Layout) -> list[str]:
+    """The lines within the ``tabular``."""
+    label_count = len(layout.labels)
+    column_count = label_count + len(layout.numbers)
+    lines = [r"\toprule"]
     if table.pivot_metric:
-        title = escape_latex(table.label(table.pivot_metric))
-        title += _format_arrow(table, table.pivot_metric, latex=True)
-        if table.column_setting:
-            title += f" by {escape_latex(table.column_setting)}"
-        lines.append(f"{'& ' * len(table.heads)}\\multicolumn{{{size}}}{{c}}{{{title}}} \\\\")
-        lines.append(rf"\cmidrule(l){{{len(table.heads) + 1}-{len(table.heads) + size}}}")
-    for start in range(0, max(len(widths), 1), max(size, 1)):
-        if start > 0:
+        title = _wrap_latex(_format_title(table), layout.title_width, "[b]", r"\centering")
+        lines.append(rf"{'& ' * label_count}\multicolumn{{{len(layout.numbers)}}}{{c}}{{{title}}} \\")
+        lines.append(rf"\cmidrule(l){{{label_count + 1}-{column_count}}}")
+    for part in layout.parts:
+        if part.start > 0:
             lines.append(r"\midrule")
-        lines += _format_latex_rows(table, texts, slice(start, start + size), limit)
+        lines += _format_latex_part(table, texts, part, layout)
     lines.append(r"\bottomrule")
 
-    # Digits are half an em wide. The first and the last column have a margin.
-    table_width = _sum_widths(label_widths, gap, limit) + _sum_widths(widths[:size], gap)
-    note_width = 0.47 * min(max(table_width, _PAGE_LETTERS / 2), _PAGE_LETTERS)
+    note_width = format_width(max(layout.width, _MIN_NOTE_WIDTH))
     for text in table.footnotes:
-        box = rf"\parbox[t]{{{note_width:.0f}em}}{{\raggedright\footnotesize {escape_latex(text)}\strut}}"
-        lines.append(rf"\multicolumn{{{len(table.heads) + size}}}{{l}}{{\rlap{{{box}}}}} \\")
-    return "\n".join([*lines, r"\end{tabular}", ""])
-
-
-def _measure_text(text: str) -> int:
-    """The approximate width of a text, in digits."""
-    return math.ceil(sum(_LETTER_WIDTHS.get(letter, 1.45 if letter.isupper() else 1.0) for letter in text))
-
-
-def _sum_widths(widths: Sequence[int], gap: float, limit: float = math.inf) -> float:
-    return sum(min(width, limit) + gap for width in widths)
-
-
-def _choose_layout(label_widths: Sequence[int], widths: Sequence[int]) -> tuple[float, int, int]:
-    """The gap between columns, the width at which labels wrap, and the number of columns side by side.
-
-    A table that is too wide first gets narrower gaps, then wraps its labels, and only then continues below.
-    """
-    longest = max(label_widths, default=0)
-    for part_count in range(1, len(widths) + 1):
-        size = math.ceil(len(widths) / part_count)
-        part = [max(widths[index::size]) for index in range(size)]
-        wrapped = [(_TIGHT_GAP, limit) for limit in range(longest - 1, _MIN_LABEL_LETTERS - 1, -1)]
-        for gap, limit in [(_COLUMN_GAP, longest), (_TIGHT_GAP, longest), *wrapped]:
-            if _sum_widths(label_widths, gap, limit) + _sum_widths(part, gap) <= _PAGE_LETTERS:
-                return gap, limit, size
-    return _TIGHT_GAP, _MIN_LABEL_LETTERS, min(len(widths), 1)
-
-
-def _format_latex_rows(table: Table, texts: Sequence[Sequence[Text | None]], part: slice, limit: int) -> list[str]:
-    """The head and the rows for some of the columns. Labels of more than `limit` letters can break."""
-    titles = [
-        escape_latex(title) + _format_arrow(table, metric, latex=True) for title, metric in _list_titles(table)[part]
-    ]
-    lines = []
-    if len(table.column_axes) > 1:
-        lines += _format_column_groups(table, part)
-        titles = list(map(escape_latex, _list_short_titles(table)[part]))
-    lines += [" & ".join([*map(escape_latex, table.headings), *titles]) + r" \\", r"\midrule"]
-    for index, (line, row_texts) in enumerate(zip(table.rows, texts, strict=True)):
-        if index > 0 and line.block != table.rows[index - 1].block:
-            lines.append(r"\midrule")
-        first, *others = (_format_latex_label(label, limit) for label in line.labels)
-        first = f"{{{first}}}" if first[:1] in ("[", "*") else first  # else an argument of the line break before it
-        lines.append(" & ".join([first, *others, *map(format_latex_entry, row_texts[part])]) + r" \\")
+        box = rf"\parbox[t]{{{note_width}}}{{\raggedright\footnotesize {escape_latex(text)}\strut}}"
+        lines.append(rf"\multicolumn{{{column_count}}}{{l}}{{\rlap{{{box}}}}} \\")
     return lines
 
 
-def _format_latex_label(label: str, limit: int) -> str:
-    text = escape_latex(label)
-    if _measure_text(label) <= limit:
-        return text
-    breakable = re.sub(r"(\\_|[(,])(?=\S)", r"\1\\allowbreak{}", text)
-    return rf"\parbox[t]{{\linewidth}}{{\raggedright {breakable}\strut}}"
+def _format_latex_part(table: Table, texts: Sequence[Sequence[Text | None]], part: slice, layout: Layout) -> list[str]:
+    """The head and the rows for some of the columns."""
+    lines = []
+    if len(table.column_axes) > 1:
+        lines += _format_column_groups(table, part)
+    lines += [format_latex_head(table.headings, _list_short_titles(table)[part], layout), r"\midrule"]
+    for index, (line, row_texts) in enumerate(zip(table.rows, texts, strict=True)):
+        if index > 0 and line.block != table.rows[index - 1].block:
+            lines.append(r"\midrule")
+        lines.append(format_latex_row(line.labels, list(map(format_latex_entry, row_texts[part])), layout))
+    return lines
+
+
+def format_latex_head(headings: Sequence[str], titles: Sequence[str], layout: Layout) -> str:
+    """The line with the `headings` of the labels, and the `titles` of the numbers of one part."""
+    fields = []
+    for heading, width in zip(headings, layout.labels, strict=True):
+        fields.append(_wrap_latex(heading, width, "[b]", r"\raggedright"))
+    for title, width in zip(titles, layout.numbers, strict=False):  # the last part can have fewer columns
+        fields.append(_wrap_latex(title, width, "[b]", r"\centering"))
+    return _join_latex_fields(fields)
+
+
+def format_latex_row(labels: Sequence[str], entries: Sequence[str], layout: Layout) -> str:
+    """The line with the `labels` of a row, and its typeset `entries` in one part."""
+    pairs = zip(labels, layout.labels, strict=True)
+    return _join_latex_fields(
+        [*(_wrap_latex(label, width, "[t]", r"\raggedright") for label, width in pairs), *entries]
+    )
+
+
+def _join_latex_fields(fields: Sequence[str]) -> str:
+    first, *others = fields
+    if first.startswith(("[", "*")):  # it would be an argument of the line break before it
+        first = f"{{{first}}}"
+    return " & ".join([first, *others]) + r" \\"
+
+
+def _wrap_latex(text: str, width: float, position: str, alignment: str) -> str:
+    """The escaped text, in several lines if it exceeds the width."""
+    if measure_text(text) <= width:
+        return escape_latex(text)
+    words = [r"\allowbreak{}".join(map(escape_latex, split_word(word))) for word in text.split()]
+    return rf"\parbox{position}{{{format_width(width)}}}{{{alignment}\strut {' '.join(words)}\strut}}"
 
 
 def _list_short_titles(table: Table) -> list[str]:
     """The column titles, without the value that a heading above them states."""
     if len(table.column_axes) > 1:
         return [", ".join(values[1:]) for values in table.column_values]
-    return [*table.columns, *table.text_columns]
+    return [title + _format_arrow(table, metric) for title, metric in _list_titles(table)]
 
 
 def _format_column_groups(table: Table, part: slice) -> list[str]:
@@ -436,10 +439,9 @@ def _list_titles(table: Table) -> list[tuple[str, str]]:
     return titles + [(title, "") for title in table.text_columns]
 
 
-def _format_arrow(table: Table, metric: str, *, latex: bool = False) -> str:
+def _format_arrow(table: Table, metric: str) -> str:
     """Direction of a ranked metric, as an arrow."""
     mode = get_contest_mode(table.cells, metric) if metric else None
     if mode is None:
         return ""
-    up = mode == "max"
-    return rf" $\{'uparrow' if up else 'downarrow'}$" if latex else f" {'↑' if up else '↓'}"
+    return " ↑" if mode == "max" else " ↓"

@@ -111,7 +111,7 @@ def test_tables_have_methods_in_rows_and_star_only_clear_winners(tmp_path: Path)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("graphs", "columns"), [(5, "lccccc"), (8, "lcccc")])
+@pytest.mark.parametrize(("graphs", "columns"), [(4, "lcccc"), (9, "lccc")])
 def test_latex_columns_that_exceed_a_page_continue_below(tmp_path: Path, graphs: int, columns: str) -> None:
     build_headline(tmp_path, {(f"g{k}", name): (0.5, 0.52, 0.54) for k in range(graphs) for name in "ab"})
     text = (tmp_path / "tables/digits/M/test_accuracy.tex").read_text()

@@ -114,6 +114,18 @@ def test_note_covers_all_rows_and_the_card_has_the_costs():
     assert read_section(equal).headline.costs == ["Traffic: 4 MB each (ring); 2 MB each (star)."]
 
 
+def test_card_states_each_cost_once_and_names_the_cheaper_equal():
+    means = {("Adam", "complete"): 0.84, ("Adam", "ring"): 0.839, ("SGD", "complete"): 0.6, ("SGD", "ring"): 0.563}
+    runs = []
+    for (method, graph), mean in means.items():
+        sent = {"ring": 12.9e6, "complete": 19.4e6}[graph]
+        runs += make_seeds([mean - 0.01, mean, mean + 0.01], {GRAPH: graph}, method=method, sent=sent)
+    headline = read_section(make_results(*runs, swept=[GRAPH], within=[])).headline
+    assert headline.costs == ["Traffic: 12.9 MB with ring, 19.4 MB with complete."]
+    assert "83.9% for 12.9 MB with Adam on ring" in " ".join(headline.details)
+    assert "Traffic" not in " ".join(headline.caveats)
+
+
 def make_rates(last_rate):
     """On three seeds, complete leads ring by 0.6 points with p = 0.03."""
     cells = {

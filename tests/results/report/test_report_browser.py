@@ -191,17 +191,17 @@ def test_the_reader_chooses_panels_and_colors(tab: Any) -> None:
     assert tab.locator(f"{EXPLORER} .subplot").count() == 1
 
 
-def test_filters_act_on_the_tables_which_copy_as_rows_and_columns(tab: Any) -> None:
+def test_tables_ignore_the_filters_and_copy_as_rows_and_columns(tab: Any) -> None:
     tab.context.grant_permissions(["clipboard-read", "clipboard-write"])
     for name in ("cycle_graph", "StochasticFrankWolfe"):
         tab.locator(f"{EXPLORER} .pill", has_text=name).click()
     wait_for_lines(tab, 2)
-    assert tab.locator("#section-0 table.ranked tbody tr:visible").count() == 2
+    assert tab.locator("#section-0 table.ranked tbody tr:visible").count() == 8
     tab.locator("#section-0 .comparison button", has_text="Copy").click()
     tab.locator("#section-0 .comparison button", has_text="Copied").wait_for()
     head, *rows = (line.split("\t") for line in tab.evaluate("navigator.clipboard.readText()").strip().splitlines())
     assert head[:3] == ["optimizer", "nodes", "topology"]
-    assert [(len(row), *row[:2]) for row in rows] == [(7, "SGD", "4"), (7, "SGD", "8")]
+    assert list(map(len, rows)) == [7] * 8
 
 
 def test_metric_axis_and_scale_can_be_chosen(tab: Any) -> None:
@@ -354,6 +354,7 @@ def test_printed_page_has_every_column(tab: Any, tmp_path: Path) -> None:
     printed = subprocess.check_output(["pdftotext", "-raw", tmp_path / "page.pdf", "-"], text=True)
     printed = "".join(printed.split())
     assert [text for text in entries if "".join(text.split()) not in printed] == []
+    assert re.search(r"seed0·step\d+·round\d+", printed)
     assert tab.locator(".paper").count() == 0
 
 
@@ -427,6 +428,47 @@ def save(tab: Any, button: Any) -> Path:
     return Path(download.value.path())
 
 
+def test_curves_are_exported_after_a_panel_has_disappeared(tab: Any) -> None:
+    tab.locator(f"{EXPLORER} .split").select_option(label="topology")
+    wait_for_lines(tab, 7)
+    tab.locator(f"{EXPLORER} .pill", has_text="complete_graph").click()
+    wait_for_lines(tab, 3)
+    drawing = save(tab, tab.locator(f"{EXPLORER} .download", has_text="SVG")).read_text()
+    assert (drawing.count('class="legendtext"'), "cycle_graph" in drawing, "complete" in drawing) == (3, True, False)
+    tab.locator(f"{EXPLORER} .item:visible").first.dblclick()
+    wait_for_lines(tab, 1)
+    assert save(tab, tab.locator(f"{EXPLORER} .download", has_text="PNG")).read_bytes().startswith(b"\x89PNG")
+
+
+def test_an_export_that_fails_says_so(tab: Any) -> None:
+    tab.evaluate("Plotly.downloadImage = () => Promise.reject(new Error('no memory')); undefined")
+    tab.locator(f"{EXPLORER} .download", has_text="PNG").click()
+    assert tab.get_by_role("alert").inner_text() == "The export failed: no memory"
+
+
+def test_a_cell_without_a_curve_is_named_with_the_reason(tab: Any) -> None:
+    for name in ("8", "complete_graph", "StochasticFrankWolfe"):
+        tab.locator(f"{EXPLORER} .pill", has_text=name).click()
+    wait_for_lines(tab, 0)
+    for part in (".without-curve", ".call"):
+        assert "cycle_graph (1 run failed, 1 run diverged)" in tab.locator(f"{EXPLORER} {part}").inner_text()
+
+
+@pytest.mark.parametrize("width", [390, 1200])
+def test_a_scrolled_table_keeps_the_names_of_its_rows(browser: Any, file: Path, width: int) -> None:
+    tab = create_context(browser, viewport={"width": width, "height": 800}).new_page()
+    tab.goto(file.as_uri())
+    frame = tab.locator(".scroll:has(.ranked)")
+    names = frame.locator("tbody tr").first.locator(".name:visible")
+    sync_api.expect(names).to_have_count(1 if width == 390 else 3, timeout=PATIENCE_MS)
+    sync_api.expect(names.first).to_have_css("left", "0px", timeout=PATIENCE_MS)
+    places = [name.bounding_box()["x"] for name in names.all()]
+    assert frame.evaluate("(one) => { one.scrollLeft = 300; return one.scrollLeft; }") > 0
+    assert [name.bounding_box()["x"] for name in names.all()] == pytest.approx(places, abs=1)
+    assert tab.locator("nav.continues").count() == (width == 390)
+    tab.context.close()
+
+
 @pytest.fixture(scope="module")
 def lone_report(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A page with figures, in a folder of its own."""
@@ -450,12 +492,11 @@ def dark_tab(browser: Any, lone_report: Path) -> Iterator[Any]:
 def test_each_table_of_a_lone_report_exports_what_it_shows(dark_tab: Any, tmp_path: Path) -> None:
     tab = dark_tab
     assert tab.locator("a:not([href^='#'])").count() == 0
-    tab.locator(f"{EXPLORER} .pill", has_text="cycle_graph").click()
     tab.locator("#section-0 table.ranked th").first.click()
     sheets = tab.locator(".sheet").all()
     assert len(sheets) >= 3
     for index, sheet in enumerate(sheets):
-        shown = [row.locator("td:visible").all_text_contents() for row in sheet.locator("tbody tr:visible").all()]
+        shown = [row.locator("td").all_text_contents() for row in sheet.locator("tbody tr:visible").all()]
         latex, markdown, table = (
             save(tab, sheet.locator(f"button[value={suffix}]")).read_text() for suffix in ("tex", "md", "csv")
         )
@@ -464,13 +505,16 @@ def test_each_table_of_a_lone_report_exports_what_it_shows(dark_tab: Any, tmp_pa
         assert unescaped == [f"| {' | '.join(row)} |" for row in shown]
         _, *records = csv.reader(table.splitlines())
         assert [record[0].strip() for record in records] == [row[0] for row in shown]
-        assert latex.count(r" \\") == 1 + len(shown)
+        assert latex.count(r" \\") == latex.count(r"\midrule") // 2 * (1 + len(shown)) + 1 + len(shown)
+        first_column = [line.partition(" & ")[0] for line in latex.partition(r"\midrule")[2].splitlines()[1:]]
+        assert ["Adam" in text for text in first_column[: len(shown)]] == ["Adam" in row[0] for row in shown]
         assert all(number in latex for row in shown for number in re.findall(r"\d\.\d+", " ".join(row)))
         (tmp_path / f"{index}.tex").write_text(latex)
     inputs = "".join(rf"\input{{{index}}}\par" for index in range(len(sheets)))
     source = rf"\documentclass{{article}}\usepackage{{booktabs,longtable}}\begin{{document}}{inputs}\end{{document}}"
     (tmp_path / "all.tex").write_text(source)
     subprocess.run(["pdflatex", "-halt-on-error", "all.tex"], cwd=tmp_path, check=True, stdin=subprocess.DEVNULL)
+    assert "Overfull \\hbox" not in (tmp_path / "all.log").read_text(errors="replace")
     assert "longtable" in latex  # the 48 runs
 
 
@@ -478,6 +522,8 @@ def test_each_figure_of_a_lone_report_is_saved_on_white(dark_tab: Any) -> None:
     tab = dark_tab
     buttons = tab.locator("button", has_text="PNG").all()
     assert len(buttons) == tab.locator("button", has_text="SVG").count() > 5
+    names = tab.locator("figure .export").evaluate_all("(all) => all.map((one) => one.value)")
+    assert len(set(names)) == len(names)
     for button in buttons[:8]:
         with Image.open(save(tab, button)) as image:
             assert image.convert("RGBA").getpixel((0, 0)) == (255, 255, 255, 255)

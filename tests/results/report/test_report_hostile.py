@@ -134,5 +134,5 @@ def test_tables_escape_hostile_names(hostile: Results) -> None:
     assert all(line.startswith("%") for line in latex.splitlines() if "passwd" in line)
     commands = set(re.findall(r"\\([a-z]+)", "\n".join(line for line in latex.splitlines() if line[:1] != "%")))
     known = "begin end toprule midrule bottomrule mathbf rlap pm times infty mathrm uparrow downarrow"
-    known += " multicolumn parbox linewidth raggedright footnotesize strut allowbreak hspace"
+    known += " multicolumn parbox linewidth raggedright footnotesize strut allowbreak hspace centering"
     assert commands <= {*known.split(), "textbackslash", "textasciitilde", "textbar"}

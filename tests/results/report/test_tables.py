@@ -209,7 +209,7 @@ def compile_latex(engine: str, body: str, folder: Path) -> str:
     """The output of a LaTeX engine, which continues after errors."""
     if shutil.which(engine) is None:
         pytest.skip(f"needs {engine}")
-    preamble = r"\documentclass{article}\usepackage{booktabs}\begin{document}"
+    preamble = r"\documentclass{article}\usepackage{booktabs,longtable}\begin{document}"
     (folder / "table.tex").write_text(preamble + body + r"\end{document}", encoding="utf-8")
     command = [engine, "-interaction=nonstopmode", "table.tex"]
     output = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False, errors="replace").stdout
@@ -231,6 +231,17 @@ def test_latex_compiles(results: Results, tmp_path: Path, engine: str) -> None:
         tables = tables.replace("学", "")
     output = compile_latex(engine, tables, tmp_path)
     assert not re.search(r"^! ", output, re.MULTILINE), output
+
+
+@pytest.mark.slow
+def test_paper_tables_fit_the_text_width_of_an_article(tmp_path: Path) -> None:
+    optimizers = ("SGD(lr=0.05, momentum=0.9, weight_decay=0.0005)", "StochasticFrankWolfe")
+    study = load(fake_experiment.experiment(tmp_path / "exp_0001", models=("M",), optimizers=optimizers))
+    tables = [path.read_text() for path in write_paper_tables(study) if path.suffix == ".tex"]
+    tables += [study.to_latex(), study.to_latex(columns=["topology", "nodes"], percent=True)]
+    tables.append(study.to_latex("test_accuracy", baseline={"nodes": 4}))
+    output = compile_latex("pdflatex", "\n\n".join(tables), tmp_path)
+    assert not re.search(r"^! |Overfull \\hbox", output, re.MULTILINE), output
 
 
 @pytest.mark.slow

@@ -53,7 +53,7 @@ def test_table_of_winners_has_every_cell_of_a_large_study(tmp_path: Path) -> Non
     assert len(rows) == 5 * 3
     assert rows[0] == "| SGD with plain, nodes=2 | 2 | lr | 0.2 | 0.1, 0.2 |"
     assert rows[2] == "| SGD with ours, nodes=2 (seeds: 1 of 3 diverged) | 4 | strategy.beta | 0.5 | 0.25, 0.5 |"
-    assert (tmp_path / "tables/winners.tex").read_text().count("{strategy.beta} & {0.5} & {0.25, 0.5}") == 5
+    assert (tmp_path / "tables/winners.tex").read_text().count("strategy.beta & 0.5 & 0.25, 0.5") == 5
 
 
 class Damped:

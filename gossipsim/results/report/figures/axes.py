@@ -25,7 +25,13 @@ from gossipsim.results.metrics import COST_AXES, format_label, is_never_negative
 from gossipsim.results.report import metrics as report_metrics
 from gossipsim.results.report.curves import Curve
 from gossipsim.results.report.figures.settings import TICK_FONT_SIZE
-from gossipsim.results.report.scales import add_margin, compute_log_limits, prefers_log_cost, trim_untrained_range
+from gossipsim.results.report.scales import (
+    add_margin,
+    compute_log_limits,
+    is_bounded,
+    prefers_log_cost,
+    trim_untrained_range,
+)
 from gossipsim.results.report.style import MARKERS
 from gossipsim.spec.config.models import Axis as AxisConfig
 
@@ -75,6 +81,9 @@ def scale_vertically(
     hides_start = axes.get_xscale() == "log" and any(line.x[0] == 0 for line in curves)
     if hides_start or not start:
         low, high = trim_untrained_range(curves, low, high, bands=bands, hidden=hides_start)
+    if is_bounded(curves, metric):  # a bar or a band can exceed what is possible
+        low = max(low, 0.0)
+        high = min(high, 1.0)
     if low == high == 0 and is_never_negative(metric):
         high = 1.0
     axes.set_ylim(add_margin(low, high))

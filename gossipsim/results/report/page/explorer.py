@@ -7,6 +7,7 @@ import itertools
 import json
 import math
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -15,6 +16,7 @@ from typing import Any
 
 from markupsafe import Markup
 
+from gossipsim.results.cell_names import CellNames
 from gossipsim.results.cells import (
     Cell,
     build_grid,
@@ -34,7 +36,8 @@ from gossipsim.results.report.facets import MAX_LINES, Facets
 from gossipsim.results.report.labels import join_labels
 from gossipsim.results.report.opening import choose_unfinished_metric
 from gossipsim.results.report.page import svg
-from gossipsim.results.report.scales import compute_limits, shows_start, spans_decades
+from gossipsim.results.report.provenance import format_count
+from gossipsim.results.report.scales import compute_limits, is_bounded, shows_start, spans_decades
 from gossipsim.results.report.style import DASHES, MARKERS, PALETTE, Style
 from gossipsim.results.within_round import select_for_axis
 from gossipsim.spec.build import is_spec
@@ -95,6 +98,14 @@ class LegendGroup:
 
 
 @dataclass(frozen=True)
+class LostCell:
+    """A cell without a curve. ``text`` has its name and the reason; ``tags`` are as in a :class:`LegendItem`."""
+
+    text: str
+    tags: list[int]
+
+
+@dataclass(frozen=True)
 class Choice:
     """A metric, recorded per evaluation or per step."""
 
@@ -121,10 +132,7 @@ class Explorer:
     columns: int
     incomplete: int = 0
     panel_settings: Sequence[str] = ()
-
-    def tag(self, cell: Cell) -> list[int]:
-        """The positions of a cell's values in the filters."""
-        return _tag_cell(cell, self.filters)
+    lost: Sequence[LostCell] = ()
 
     @property
     def items(self) -> int:
@@ -156,7 +164,7 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, lead: Lead, *, max_num
         if lines := _pool_lines(plotted_cells, curves, positions, metric, records, pool, points):
             choices.append(Choice(label_metric(metric, plotted_cells, is_curve=True), records == "steps", metric))
             scale = "log" if spans_decades(list(curves.values()), metric) else "linear"
-            payload.append({"scale": scale, "lines": lines})
+            payload.append({"scale": scale, "lines": lines, "isBounded": is_bounded(list(curves.values()), metric)})
     if not choices:
         return None
 
@@ -182,7 +190,19 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, lead: Lead, *, max_num
         columns,
         count_incomplete_plotted(cells),
         _list_panel_settings(facets, filters),
+        list(_list_lost_cells(cells, filters)),
     )
+
+
+def _list_lost_cells(cells: Sequence[Cell], filters: Sequence[Filter]) -> Iterator[LostCell]:
+    if all(cell.plotted for cell in cells):  # naming many cells is slow
+        return
+    names = CellNames(cell.coordinates.keep_labels(("optimizer", "cell")) for cell in cells).full
+    for cell, name in zip(cells, names, strict=True):
+        if not cell.plotted:
+            states = Counter(run.status for run in cell.runs)
+            reason = ", ".join(f"{format_count(count, 'run')} {status}" for status, count in states.items())
+            yield LostCell(f"{name} ({reason})", _tag_cell(cell, filters))
 
 
 def _describe_curve(cell: Cell, facets: Facets, panels: Sequence[str]) -> dict[str, Any]:

@@ -109,8 +109,11 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead:
         headline = _add_standings(headline, opening, standings, lead)
         listed = sorted(_select_listed(standings), key=lambda standing: standing.position)
         details = [*headline.details, *_list_corrections(effects, standings, metric)]
-        headline = replace(headline, costs=describe_costs(listed), details=details)
+        costs = describe_costs(listed)
+        headline = replace(headline, costs=list(costs.values()), details=details)
         stated = [name for standing in listed for name in standing.list_stated()]
+        if len(listed) == len(standings):  # the lines cover every difference in these costs
+            stated += costs
     caveats = [*_list_omissions(cells, lead, opening), *contest.list_caveats([*lead.metrics, opening.over], stated)]
     absences = list_absences(cells, opening, standings)
     caveats = [*absences, *caveats]

@@ -44,11 +44,12 @@ from gossipsim.results.report.page.player import build_player
 from gossipsim.results.report.page.question import describe_question
 from gossipsim.results.report.page.reproduction import list_run_settings, plan_reproduction
 from gossipsim.results.report.page.scripts import TEMPLATES, build_scripts
+from gossipsim.results.report.page.sheets import typeset_sheet
 from gossipsim.results.report.provenance import Provenance, count_states, format_count, list_engines
 from gossipsim.results.report.style import Styles
 from gossipsim.results.report.tables import Table, build_first_table, build_report_table, group_by_folder
 from gossipsim.results.report.tuning import describe_protocol
-from gossipsim.results.report.typesetting import escape_latex, format_latex_entry
+from gossipsim.results.report.typesetting import format_latex_entry
 from gossipsim.results.rivals import compares_topologies
 from gossipsim.results.run_warnings import merge_stored_warnings
 from gossipsim.results.selection import format_edge_warnings, warn_about_sparse_evaluations
@@ -71,7 +72,7 @@ class Picture:
     """A figure on the page; ``data`` is None if it is only in the folder.
 
     ``data`` is a preview, and ``drawing`` the compressed SVG file for exports.
-    A ``wide`` figure takes two columns. ``call`` draws it in Python.
+    A ``wide`` figure takes two columns. ``call`` draws it in Python. ``name`` is the name of its exports.
     """
 
     title: str
@@ -80,6 +81,7 @@ class Picture:
     caption: str = ""
     wide: bool = False
     call: str = ""
+    name: str = ""
     drawing: Markup = field(default_factory=Markup)
 
 
@@ -166,12 +168,9 @@ def render_page(results: Study, plots: Sequence[Plot], provenance: Provenance, m
 
 
 def _list_escapes(page: str) -> str:
-    """For the script that exports tables: the characters of the page that LaTeX or Markdown writes differently."""
+    """For the script that exports tables: the characters of the page that Markdown writes differently."""
     characters = sorted({*page, *string.punctuation} - set(string.whitespace))
-    escapes = {
-        name: {character: escaped for character in characters if (escaped := escape(character)) != character}
-        for name, escape in (("tex", escape_latex), ("md", escape_markdown))
-    }
+    escapes = {character: escaped for character in characters if (escaped := escape_markdown(character)) != character}
     return format_script_json(**escapes)
 
 
@@ -210,6 +209,7 @@ def _load_template() -> Template:
         "ink": svg.to_css_color,
         "spread": report_metrics.format_summary,
         "latex": format_latex_entry,
+        "typeset": typeset_sheet,
         "seeds": format_seeds,
         "verdicts": format_verdicts,
         "without_folders": drop_folders,
@@ -235,10 +235,13 @@ def _format_final_value(run: Run, metric: str) -> str:
 def _embed_pictures(results: Study, plots: Sequence[Plot]) -> dict[Path, Picture]:
     """Every figure by its file; embedded while there is space: the user's own, final values, then curves."""
     bytes_left, pictures = MAX_EMBEDDED_BYTES, {}
+    names = _name_exports(results, plots)
     for plot in sorted(plots, key=lambda plot: (plot.section != "asked", plot.section != "final", plot.x in COST_AXES)):
         path = plot.png.relative_to(results.directory).as_posix()
         caption = f"{_describe_plot(results, plot)} {plot.note}".rstrip()
-        picture = Picture(plot.title, path, None, caption, is_wide(plot.png), _format_call(results, plot))
+        picture = Picture(
+            plot.title, path, None, caption, is_wide(plot.png), _format_call(results, plot), names[plot.png]
+        )
         if bytes_left >= 0:
             preview = plot.preview or encode_preview(plot.png)
             drawing = base64.b64encode(gzip.compress(plot.png.with_suffix(".svg").read_bytes(), mtime=0)).decode()
@@ -247,6 +250,18 @@ def _embed_pictures(results: Study, plots: Sequence[Plot]) -> dict[Path, Picture
                 picture = replace(picture, data=f"data:image/png;base64,{preview}", drawing=Markup(drawing))
         pictures[plot.png] = picture
     return pictures
+
+
+def _name_exports(results: Study, plots: Sequence[Plot]) -> dict[Path, str]:
+    """A name for each figure: its path below plots/, without a task or a model that all figures share."""
+    paths = {plot.png: plot.png.relative_to(results.directory / "plots") for plot in plots}
+    folders = [path.parent.parts for path in paths.values()]
+    shared = [depth for depth in (0, 1) if len({parts[depth] for parts in folders if len(parts) > depth}) == 1]
+    names = {}
+    for png, path in paths.items():
+        kept = [part for depth, part in enumerate(path.parent.parts) if depth not in shared]
+        names[png] = "_".join([*kept, path.stem])
+    return names
 
 
 def _describe_plot(results: Study, plot: Plot) -> str:

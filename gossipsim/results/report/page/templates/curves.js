@@ -6,11 +6,11 @@ function explorer(element) {
   const { arrays, metrics, curves, looks, graphFilter } = JSON.parse(find(".numbers").textContent);
   const [metric, axis, band, logX, chart] = [".metric", ".axis", ".band", ".log-x", ".chart"].map(find);
   const section = element.closest("section");
-  const opening = section.querySelector(".opening");
   const tagsOf = (node) => (node.dataset.tags === "" ? [] : node.dataset.tags.split(",").map(Number));
   const items = all(".item").map((button) => ({
     button, curve: Number(button.dataset.curve), title: button.title, tags: tagsOf(button), on: button.dataset.first === "1",
   }));
+  const lost = all(".lost span").map((span) => ({ text: span.textContent.replace(/\s+/g, " "), tags: tagsOf(span) }));
   const scales = all(".scale");
   const dimensions = all(".filters fieldset").map((fieldset) => ({
     title: fieldset.querySelector("legend").textContent, values: [...fieldset.querySelectorAll(".pill span")].map((span) => span.textContent),
@@ -43,9 +43,18 @@ function explorer(element) {
     scale = ["linear", "log"].find((name) => name === state[0]) ?? null;
   };
 
+  // The cells that pass the filters, but have no curve.
+  const MAX_LOST = 4;
+  const describeLost = () => {
+    const texts = lost.filter(passes).map((cell) => cell.text);
+    if (texts.length > MAX_LOST) texts.splice(MAX_LOST, Infinity, `${texts.length - MAX_LOST} more`);
+    return texts.length ? `Without a curve: ${texts.join("; ")}.` : "";
+  };
+
   const describeCall = () => {
     const kept = items.filter((item) => item.on && passes(item));
     const { name, perStep } = metric.selectedOptions[0].dataset;
+    if (!items.some(passes) && describeLost()) return `# ${describeLost()}`;
     if (!kept.length) return "# No curve is selected.";
     if (perStep !== undefined) return '# Records per step are in results.long("steps"), and their figures in plots/.';
     const distinct = (read) => [...new Set(kept.map(read))];
@@ -93,31 +102,13 @@ function explorer(element) {
     });
   };
 
-  // Filters hide the entries of tables, and the rows and columns that are left without one.
-  const filterTables = () => {
-    const fails = (node) => !passes({ tags: tagsOf(node) });
-    const isEmptied = (nodes) => {
-      const tagged = nodes.filter((node) => node.dataset.tags !== undefined);
-      return tagged.length > 0 && tagged.every(fails);
-    };
-    opening.style.minHeight = `${opening.offsetHeight}px`; // or the filters below it would move away from the pointer
-    for (const table of section.querySelectorAll("table")) {
-      const rows = [...table.rows];
-      rows.forEach((row) => { row.hidden = isEmptied([row, ...row.cells]); });
-      [...rows[0].cells].forEach((_, column) => {
-        const cells = rows.map((row) => row.cells[column]);
-        const hidden = isEmptied(cells);
-        cells.forEach((cell) => { cell.hidden = hidden; cell.classList.toggle("filtered", isEmptied([cell])); });
-      });
-    }
-  };
-
   // Limits of each curve are computed by scales.py: linear, linear with band, log, log with band.
   const range = (lines, log, bands) => {
     const at = 4 * log + 2 * bands;
     const known = lines.map((line) => arrays[line[3]].slice(at, at + 2)).filter(([low]) => low !== null);
     if (!known.length) return undefined;
     const ends = [Math.min(...known.map(([low]) => low)), Math.max(...known.map(([, high]) => high))];
+    if (chosen().isBounded && !log) ends.splice(0, 2, Math.max(ends[0], 0), Math.min(ends[1], 1)); // a band can exceed what is possible
     const margin = 0.02 * (ends[1] - ends[0]); // the margin of a flat curve has no room for its markers
     return log ? ends.map(Math.log10) : [ends[0] - margin, ends[1] + margin];
   };
@@ -217,7 +208,7 @@ function explorer(element) {
     find(".shown").textContent = `${shown.length} of ${items.length} curves${remark}`;
     saveView(section.id, readView());
     find(".call").textContent = describeCall();
-    filterTables();
+    Object.assign(find(".without-curve"), { textContent: describeLost(), hidden: !describeLost() });
     const { data, layout } = compose();
     await (await plotly()).react(chart, data, layout, chartOptions);
   }
@@ -245,6 +236,7 @@ function explorer(element) {
       ...chartStyle(), hovermode: "closest", dragmode: touch ? false : "zoom",
       uirevision: [metric.value, axis.value, type, logX.checked, titles].join(), ...arrange(panels, xaxis, yaxis),
     };
+    if (!shown.length) Object.assign(layout, { annotations: [], xaxis: { visible: false }, yaxis: { visible: false } });
     return { data: traces(shown, panels, log, bands, limits), layout };
   }
 
@@ -257,7 +249,7 @@ function explorer(element) {
   axis.addEventListener("change", draw);
   band.addEventListener("change", draw);
   logX.addEventListener("change", draw);
-  all(".download").forEach((button) => button.addEventListener("click", () => saveChart(chart, compose, button.value)));
+  all(".download").forEach((button) => onExport(button, () => saveChart(chart, compose, button.value)));
   all(".split, .paint").forEach((select) => select.addEventListener("change", () => { assign(); draw(); }));
   scales.forEach((button) => button.addEventListener("click", () => { scale = button.value; draw(); }));
   all(".filter").forEach((box) => {
@@ -288,7 +280,7 @@ function explorer(element) {
   assign();
   inView(chart, draw);
   let columns = fitting();
-  addEventListener("resize", () => { opening.style.minHeight = ""; if (columns !== fitting()) { columns = fitting(); if (drawn) draw(); } });
+  addEventListener("resize", () => { if (columns !== fitting()) { columns = fitting(); if (drawn) draw(); } });
   redraws.push(() => { if (drawn) draw(); });
 }
 document.querySelectorAll(".explorer").forEach(explorer);

@@ -144,6 +144,38 @@ for (const table of document.querySelectorAll("table.sortable")) {
   });
 }
 
+// A table that scrolls keeps the names of its rows in view. If they would take half of it, they share the first column.
+function pinNames(frame) {
+  const table = frame.querySelector("table"), heads = [...table.querySelectorAll("th.name")];
+  const nameOf = (row, column) => {
+    const text = row.cells[column].textContent;
+    return /^\d/.test(text) ? `${heads[column].textContent} ${text}` : text;
+  };
+  for (const row of table.rows) {
+    heads.forEach((_, column) => row.cells[column].classList.add("name"));
+    row.cells[0].dataset.others = heads.map((_, column) => nameOf(row, column)).slice(1).join("\n");
+  }
+  const arrange = () => {
+    frame.classList.remove("stacked");
+    let left = 0;
+    for (const [column, width] of heads.map((head) => head.getBoundingClientRect().width).entries()) {
+      for (const row of table.rows) row.cells[column].style.left = `${left}px`;
+      left += width;
+    }
+    frame.classList.toggle("stacked", frame.scrollWidth > frame.clientWidth && left > frame.clientWidth / 2);
+  };
+  new ResizeObserver(() => requestAnimationFrame(arrange)).observe(frame);
+}
+document.querySelectorAll(".sheet .scroll").forEach(pinNames);
+
+// An arrow shows that the navigation continues to the right.
+const navigation = document.querySelector("nav");
+const markNavigation = () => {
+  navigation.classList.toggle("continues", navigation.lastElementChild.getBoundingClientRect().right > navigation.getBoundingClientRect().right + 1);
+};
+navigation.addEventListener("scroll", markNavigation);
+new ResizeObserver(markNavigation).observe(navigation);
+
 // Paper cannot scroll. A wide table is printed in parts, each with the labels and as many further columns as fit.
 function splitForPaper(table) {
   const parts = Object.assign(document.createElement("div"), { className: "paper" });

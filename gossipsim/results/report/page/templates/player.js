@@ -67,6 +67,8 @@ function player(element) {
     find(".high").textContent = short(local ? high : film.high);
     const evaluated = local && at !== null && at !== frame ? `, nodes as evaluated at step ${film.steps[at]}` : "";
     when.textContent = `step ${film.steps[frame]} · round ${film.rounds[frame]}${evaluated}`;
+    const [run] = select.selectedOptions;
+    find(".printed").textContent = `${run.parentElement.label}: ${run.text} · ${when.textContent}`; // paper has no controls
     slider.setAttribute("aria-valuetext", when.textContent);
     if (drawn) globalThis.Plotly.relayout(chart, { shapes: cursor(frame) });
     if (!tip.hidden && looked >= 0) tip.textContent = describe(looked);
