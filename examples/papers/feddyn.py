@@ -28,13 +28,13 @@ class FedDyn:
         x = nodes.server("x")
         h = nodes.server("h")
         chosen = mix.present & (nodes.uniform("participation", mix.round).argsort().argsort() < self.clients)
-        X[:] = mix.from_server(x, chosen, buffers=True)
-        with nodes.only(chosen):
+        mix.from_server(x, chosen, buffers=True)
+        with nodes.select(chosen, model=x) as clients:
+            k = clients.index
             for _ in range(nodes.limit_steps(self.local_steps)):
-                nodes.apply(nodes.grad() - L + self.alpha * (X - x))
-        L -= self.alpha * (X - x)  # the other clients still have x
+                clients.apply(clients.grad() - L[k] + self.alpha * (X[k] - x))
+        L[k] -= self.alpha * (X[k] - x)
         mean = mix.to_server(X, chosen, buffers=True)
         if chosen.any():
             h -= self.alpha * chosen.mean() * (mean - x)
             x[:] = mean - h / self.alpha
-        X[:] = x

@@ -107,11 +107,14 @@ class Engine(ABC):
     def compute_gradients(
         self, rows: Sequence[int], points: torch.Tensor | None, G: torch.Tensor, keep_losses: bool
     ) -> None:
-        """Writes these nodes' gradients on their batches, at X or at `points`, into their rows of G (n, d)."""
+        """Writes these nodes' gradients on their batches, at X or at `points`, into their rows of G.
+
+        G has a row for each hosted node. If only some take part, it may instead have a row for each of them.
+        """
 
     @abstractmethod
     def step(self, rows: Sequence[int], G: torch.Tensor) -> None:
-        """Steps the optimizers of these nodes with their rows of G (n, d) as gradients."""
+        """Steps the optimizers of these nodes with their rows of G as gradients; see :meth:`compute_gradients`."""
 
     @abstractmethod
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:

@@ -78,6 +78,11 @@ def list_trainable_parameters(model: nn.Module) -> list[nn.Parameter]:
     return [p for p in model.parameters() if p.requires_grad]
 
 
+def list_rows(G: torch.Tensor, rows: Sequence[int]) -> Sequence[torch.Tensor]:
+    """The rows of some hosted nodes, from a matrix that has a row for each of them or for each hosted node."""
+    return G.unbind() if len(G) == len(rows) else [G[k] for k in rows]
+
+
 def allocate_zero_rows(n: int, d: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     """Zeros (n, d) with contiguous, aligned rows."""
     like = torch.empty(0, dtype=dtype, device=device)

@@ -49,7 +49,7 @@ from gossipsim.engines.first_step import (
     watch_step,
 )
 from gossipsim.engines.function_calls import FunctionCall, copy_tensors, require_scalar_loss
-from gossipsim.engines.layout import aligned, allocate_zero_rows
+from gossipsim.engines.layout import aligned, allocate_zero_rows, list_rows
 from gossipsim.engines.master_weights import MasterWeightsCheck
 from gossipsim.engines.node import (
     LATE_DRAWS,
@@ -90,6 +90,7 @@ class LoopEngine(Engine):
         self.gradient_evals = 0
         self._rows = context.X.unbind()
         self._buffered_gradients: torch.Tensor | None = None
+        self._single_gradient: torch.Tensor | None = None  # replaces the buffer while some nodes are idle
         self._on_gpu = context.X.is_cuda
         self._unread_losses: dict[int, torch.Tensor] = {}
         self._nodes: list[Node] = []
@@ -193,21 +194,21 @@ class LoopEngine(Engine):
         if points is not None:
             points = aligned(points)  # aligned like X, so that the gradients are bitwise identical
         with self._context.borrow_rngs():  # the backward pass continues the draws of the forward pass
-            for k in rows:
+            for k, gradient in zip(rows, list_rows(G, rows), strict=True):
                 node = self._nodes[k]
                 with AttachNodeId(node.id):
                     # Temporarily bind the parameters to the given point. X does not change.
                     if points is not None:
                         self._bind_to_row(node, points[k])
                     try:
-                        self._write_gradient(k, G[k])
+                        self._write_gradient(k, gradient)
                     except Exception as error:
-                        self._diverge_or_raise(error, k, G[k])
+                        self._diverge_or_raise(error, k, gradient)
                     if points is not None:
                         self._bind_to_row(node, self._context.X[k])
                 self._count_gradient(k)
                 if self._may_reuse_pass(node) and (points is None or torch.equal(points[k], self._context.X[k])):
-                    self._keep_pass(k, G[k])
+                    self._keep_pass(k, gradient)
         if keep_losses:
             self._read_losses()
 
@@ -340,17 +341,33 @@ class LoopEngine(Engine):
 
     def step(self, rows: Sequence[int], G: torch.Tensor) -> None:
         # Clipping and some optimizers change gradients in place, but G may be state of the strategy.
-        buffer = self._get_gradient_buffer()
-        buffer.copy_(G)
-        for k in rows:
+        if len(rows) == len(self._nodes):
+            self._get_gradient_buffer().copy_(G)
+            for k in rows:
+                self._step_along_buffer(k)
+            return
+        # A buffer for all nodes would take memory for the idle ones.
+        for k, gradient in zip(rows, list_rows(G, rows), strict=True):
             node = self._nodes[k]
-            if node.gradients is None:
-                node.gradients = self._get_views(buffer[k])
-            if node.last_pass is not None and not torch.equal(node.last_pass.gradient, buffer[k]):
-                node.last_pass = None  # the strategy has changed the gradient
-            with AttachNodeId(node.id):
-                self._set_gradients(node)
-                self._step_if_finite(k)
+            self._single_gradient = torch.empty_like(self._rows[k]).copy_(gradient)
+            node.gradients = None
+            try:
+                self._step_along_buffer(k)
+            finally:
+                self._single_gradient = None
+                node.gradients = None
+            for p in node.parameters:
+                p.grad = None
+
+    def _step_along_buffer(self, k: int) -> None:
+        node = self._nodes[k]
+        if node.gradients is None:
+            node.gradients = self._get_views(self._get_gradient_row(k))
+        if node.last_pass is not None and not torch.equal(node.last_pass.gradient, self._get_gradient_row(k)):
+            node.last_pass = None  # the strategy has changed the gradient
+        with AttachNodeId(node.id):
+            self._set_gradients(node)
+            self._step_if_finite(k)
 
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
         """Steps the optimizers with the gradients where autograd wrote them, which saves two copies of the model."""
@@ -362,7 +379,7 @@ class LoopEngine(Engine):
                     self._descend_node(k)
                 self._count_gradient(k)
         if waiting:
-            G = torch.zeros_like(self._context.X)
+            G = self._context.X.new_empty(len(waiting), self._context.layout.d)
             self.compute_gradients(list(waiting), None, G, keep_losses)
             self.step(list(waiting), G)
         elif keep_losses:
@@ -418,6 +435,10 @@ class LoopEngine(Engine):
             n, d = self._context.X.shape
             self._buffered_gradients = allocate_zero_rows(n, d, self._context.X.dtype, self._context.X.device)
         return self._buffered_gradients
+
+    def _get_gradient_row(self, k: int) -> torch.Tensor:
+        """The row (d,) in which the node's optimizer reads its gradient."""
+        return self._get_gradient_buffer()[k] if self._single_gradient is None else self._single_gradient
 
     def _set_gradients(self, node: Node) -> None:
         """Sets `p.grad` to the buffered gradients.
@@ -529,7 +550,7 @@ class LoopEngine(Engine):
     def _repeat_with_closure(self, k: int) -> bool:
         """Steps the node's optimizer with a closure. Returns whether it has called that."""
         node = self._nodes[k]
-        row = self._get_gradient_buffer()[k]
+        row = self._get_gradient_row(k)
         row.copy_(self._read_gradient(node) if node.last_pass is None else node.last_pass.gradient)
         node.gradients = self._get_views(row)
         self._set_gradients(node)
@@ -578,7 +599,7 @@ class LoopEngine(Engine):
         optimizer or one of its hooks has changed the model.
         """
         node = self._nodes[k]
-        row = self._get_gradient_buffer()[k]  # `node.gradients` are views into it
+        row = self._get_gradient_row(k)  # `node.gradients` are views into it
         settings = describe_pass_settings(node.model)
 
         def is_current(known: Pass) -> bool:

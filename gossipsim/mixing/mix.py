@@ -16,7 +16,8 @@ The operations come in this order:
     asynchronous methods  next_arrival, next_pair, swap    the order of events is simulated, and equal on all processes
 
 Over a real network, keeping all processes up to date costs traffic that the algorithm does not have.
-`serve_participants_only` and `set_rows` postpone that update until a record needs it.
+`serve_participants_only` postpones that update until a record needs it. `set_rows` does the same for the rows of idle
+clients, on any transport.
 
 The graph of the round and the traffic counters are in the base class, in :mod:`gossipsim.mixing.state`.
 """
@@ -488,6 +489,7 @@ class Mix(MixState):
         """Sends rows to a server, and returns their mean: (n, d) -> (d,); zero without any rows.
 
         Args:
+            X: A row for each hosted node, or only for those that take part, as from `nodes.select`.
             taking_part: Mask (N,) of the nodes that send their rows.
             weights: Positive weight of each node in the mean, (N,). Default: equal weights.
             combine: Replaces the mean; see :meth:`combine_at_server`.
@@ -531,6 +533,7 @@ class Mix(MixState):
         if buffers:
             extra_bytes += self.server_buffers.send(taking_part)
         self._working = taking_part
+        self._has_idle_nodes = not taking_part.all()
         nbytes = _count_bytes(x) + extra_bytes
         if isinstance(x, Compressed):
             x = x.rows[0]
@@ -701,18 +704,50 @@ class Mix(MixState):
         """
         self._served = (X, x, *state)
 
+    def serve_model(self, X: torch.Tensor, x: torch.Tensor, clients: Mask) -> None:
+        # For `nodes.select`: the clients (N,) start from the server's model, and `end_round` gives it to all rows.
+        self.idle_rows_lag = self.allows_lag
+        self._serving = X, x
+        self._serving_round = self.round
+        self._working = clients
+        self._has_idle_nodes = not clients.all()
+        self.set_rows(X, x)
+
+    def update_acting(self, acting: Mask) -> None:
+        # These nodes (N,) are about to call an oracle, so none of them may lag.
+        if self._deferred == self._update_from_server and (self._working is None or (acting & ~self._working).any()):
+            self.catch_up()
+
+    def end_round(self) -> None:
+        if not self._serving:
+            return
+        if self._serving_round != self.round:
+            raise ValueError(  # this round may have read or written outdated rows
+                "nodes.select: once a strategy has passed a model, it must do so in every round; "
+                "the mask may choose no node or all nodes"
+            )
+        self._working = None
+        self.set_rows(*self._serving)
+
+    @property
+    def has_lagging_nodes(self) -> bool:  # idle nodes get the server's model and buffers only from `catch_up`
+        return self.idle_rows_lag and self._has_idle_nodes and not (self.compresses or self._loses_messages)
+
     def set_rows(self, X: torch.Tensor, x: torch.Tensor) -> None:
-        """Gives the hosted rows the server's model. With `idle_rows_lag`, only the working nodes get it at once."""
-        if not (self.idle_rows_lag and self._served) or self.compresses or self._loses_messages:
+        """Gives the hosted rows the server's model. With lagging nodes, only the working ones get it at once."""
+        if self.buffers_lag and self._working is not None:
+            self.server_buffers.update(self._working)
+        if not self.has_lagging_nodes:
             X[:] = x
             return
         if self._working is not None:
             X[self._list_hosted(self._working)] = x
+        self._held = X, x
         self._deferred = self._update_from_server
 
     def _update_from_server(self) -> None:
         """Sends the server's state to all processes, and its model to the idle nodes. Collective."""
-        X, x, *state = self._served
+        X, x, *state = self._served or self._held
         if self._server_rank is not None:
             for vector in (x, *state):
                 self.world.collectives.broadcast(vector, self._server_rank)

@@ -103,6 +103,7 @@ class MixState:
         byzantine: Nodes that forge their messages over the graph. None: all are honest.
         defers: Whether rows that no node needs yet may stay out of date until :meth:`catch_up`.
         idle_rows_lag: Whether nothing reads the rows of a server's idle clients before :meth:`catch_up`.
+        allows_lag: Whether that holds for everything but the strategy, which then decides; see `Mix.serve_model`.
         from_differences: Whether float32 rows are averaged from their differences, if the rows of W sum to one.
 
     Attributes:
@@ -119,7 +120,8 @@ class MixState:
         last_all_reduce: The participants, weights and algorithm of this round's latest `average` or `merge`.
         buffer_bytes: The size of the averaged buffers, until a message of this round has taken their time.
         products: This round's calls of `by`, if the buffers follow them. Otherwise None.
-        server_buffers: Moves the buffers of the model with the messages of a server. Its class is in the strategies.
+        server_buffers: Moves the buffers of the model with the messages of a server. Its class is in the nodes.
+        buffers_lag: Whether idle clients still lack the server's buffers, until :meth:`catch_up`.
         server_collective: The all-reduce that is charged instead of the messages to a server and back.
         arrivals, pair_events: The events of an asynchronous server, and of asynchronous gossip.
         model_bytes: The size of a row of parameters, which is the default size of their messages.
@@ -138,6 +140,7 @@ class MixState:
     byzantine: Byzantine | None = None
     defers: bool = False
     idle_rows_lag: bool = field(default=False, kw_only=True)
+    allows_lag: bool = field(default=False, kw_only=True)
     from_differences: bool = field(default=False, kw_only=True)
     clock: Clock | None = field(init=False)
     conservation: Conservation = field(init=False, repr=False)
@@ -147,6 +150,7 @@ class MixState:
     buffer_bytes: int = field(default=0, init=False)
     products: Products | None = field(default=None, init=False, repr=False)
     server_buffers: Any = field(default=None, init=False, repr=False)
+    buffers_lag: bool = field(default=False, init=False, repr=False)
     server_collective: Collective | None = field(default=None, init=False)
     arrivals: Arrivals = field(init=False, repr=False)
     pair_events: PairEvents = field(init=False, repr=False)
@@ -159,6 +163,10 @@ class MixState:
     _served: tuple[torch.Tensor, ...] = field(default=(), init=False, repr=False)  # the rows, and the server's vectors
     _server_rank: int | None = field(default=None, init=False, repr=False)  # None: all ranks have the server's state
     _working: Mask | None = field(default=None, init=False, repr=False)  # the nodes between from_server and to_server
+    _has_idle_nodes: bool = field(default=False, init=False, repr=False)  # in the latest from_server
+    _held: tuple[torch.Tensor, ...] = field(default=(), init=False, repr=False)  # the rows, and the model of idle ones
+    _serving: tuple[torch.Tensor, ...] = field(default=(), init=False, repr=False)  # the arguments of `serve_model`
+    _serving_round: int = field(default=-1, init=False, repr=False)
 
     # Within `Mix.together`: the bytes and departure times of the exchanges that the clock has yet to charge.
     _uncharged: list[tuple[int, Seconds | None]] | None = field(default=None, init=False, repr=False)
@@ -380,6 +388,9 @@ class MixState:
         self._deferred = None
         if update is not None:
             update()
+        if self.buffers_lag:
+            self.buffers_lag = False
+            self.server_buffers.update(np.ones(self.world.nodes, bool) if self._working is None else ~self._working)
 
     @property
     def _can_defer(self) -> bool:

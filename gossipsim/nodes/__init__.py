@@ -5,8 +5,19 @@ An engine of :mod:`gossipsim.engines` computes for them.
 
 from gossipsim.engines.layout import list_trainable_parameters as trainable
 from gossipsim.engines.node import MakeOptimizer, Node, NodeConfig, RowOptimizer, needs_closure
+from gossipsim.nodes.clients import Clients
 from gossipsim.nodes.nodes import Nodes
 
-__all__ = ["MakeOptimizer", "Node", "NodeConfig", "Nodes", "Recipe", "RowOptimizer", "needs_closure", "trainable"]
+__all__ = [
+    "Clients",
+    "MakeOptimizer",
+    "Node",
+    "NodeConfig",
+    "Nodes",
+    "Recipe",
+    "RowOptimizer",
+    "needs_closure",
+    "trainable",
+]
 
 Recipe = NodeConfig

@@ -50,6 +50,7 @@ from gossipsim.mixing.messages import Compressed, Compression, Encoder
 from gossipsim.network import Clock, Mask
 from gossipsim.network.arrivals import Arrivals
 from gossipsim.nodes.buffers import fill_buffers, read_rows
+from gossipsim.nodes.clients import Clients, Server
 from gossipsim.nodes.hosted import HostedModels
 from gossipsim.nodes.kept import KeptState, Records
 from gossipsim.nodes.objective import COUNTED_ORACLES, ObjectiveOracles
@@ -196,13 +197,16 @@ class Nodes:
             return ledger.answer(ledger.objective.build_query("grad", data, at, call=call), per_sample=per_sample)
         if call is not None:
             return self._differentiate_function(ledger.objective.build_query("grad", data, at, call=call))
+        is_complete = len(ledger.list_acting_rows()) == len(self)  # the engine then writes every entry
+        return self._compute_gradients(at, torch.empty_like(self.X) if is_complete else torch.zeros_like(self.X))
+
+    def _compute_gradients(self, at: torch.Tensor | None, G: torch.Tensor) -> torch.Tensor:
+        ledger = self._ledger
         ledger.open_step()
         ledger.count_pass("grad", "batch")
         rows = ledger.list_acting_rows()
-        is_complete = len(rows) == len(self)  # the engine then writes every entry
-        G = torch.empty_like(self.X) if is_complete else torch.zeros_like(self.X)
         ledger.sample.compute_gradients(rows, at, G, self.keeps_loss(self.step + 1))
-        self._models.context.finiteness.origins.check_gradients(G)
+        self._models.context.finiteness.origins.check_gradients(G, rows)
         return G
 
     def _differentiate_function(self, query: Query) -> torch.Tensor:
@@ -228,6 +232,9 @@ class Nodes:
         """
         if G.shape != self.X.shape:
             raise ValueError(f"apply: G must be {tuple(self.X.shape)}, a row per hosted node, not {tuple(G.shape)}")
+        self._apply_rows(G)
+
+    def _apply_rows(self, G: torch.Tensor) -> None:
         ledger = self._ledger
         ledger.open_undecided_step()
         rows = ledger.list_acting_rows()
@@ -550,10 +557,8 @@ class Nodes:
             return
         if B.ndim == 2 and not B.is_cuda:  # stacked nodes share their buffers on a CPU
             self._models.supervisor.require_individual_nodes()
-        if rows := list(self._ledger.list_acting_rows()):
-            messages = B.expand(len(rows), -1) if B.ndim == 1 else B[rows]
-            by_node = self.engine.select_buffers(rows, self.shared_buffers)
-            fill_buffers(by_node, self._models.buffer_sizes, messages, self.X)
+        rows = list(self._ledger.list_acting_rows())
+        self.write_buffers_of(rows, B if B.ndim == 1 else B[rows])
 
     def _check_buffers(self, argument: str, B: torch.Tensor) -> torch.Tensor:
         shape = (len(self), self.buffer_width)
@@ -714,6 +719,31 @@ class Nodes:
             chosen = chosen[: len(self)]
         return self._ledger.restrict(self._share_flags("only", chosen), events=events)
 
+    @contextmanager
+    def select(self, chosen: Mask | torch.Tensor, model: torch.Tensor | None = None) -> Iterator[Clients]:
+        """Like :meth:`only`, but yields the chosen nodes as `clients`, whose `grad` and `apply` have only their rows.
+
+        A local step then costs no time and no memory for the other nodes:
+
+            with nodes.select(chosen, model=x) as clients:
+                clients.apply(clients.grad() + mu * (nodes.X[clients.index] - x))
+
+        Args:
+            chosen: See :meth:`only`.
+            model: A vector (d,) of :meth:`server`. The clients start from it, and at the end of the round, all nodes
+                get the value that it has then. Idle nodes get it, and the server's buffers, only when a record or an
+                oracle needs them. So from then on, pass it in every round, and use only the clients' rows of X.
+
+        Raises:
+            ValueError: The mask or the model has the wrong shape.
+        """
+        with self.only(chosen):
+            if model is not None:
+                if model.shape != (self.layout.d,):
+                    raise ValueError(f"select: model must be ({self.layout.d},), one row, not {tuple(model.shape)}")
+                self._ledger.serve_model(self.X, model)
+            yield Clients(self, is_direct=type(self) is Nodes)
+
     def any(self, flags: torch.Tensor) -> bool:
         """Whether any node that takes part, on any process, has set its entry of `flags` (n,). Collective.
 
@@ -770,6 +800,16 @@ class Nodes:
     def grad_on_shards(self) -> torch.Tensor:
         return self.grad(data="shard")
 
+    def grad_of_acting(self) -> torch.Tensor:  # with a row for each hosted node that takes part
+        ledger = self._ledger
+        rows = ledger.list_acting_rows()
+        if any(k in ledger.sample.differentiated for k in rows):  # first and further gradients take separate calls
+            return self.grad()[list(rows)]
+        return self._compute_gradients(None, self.X.new_empty(len(rows), self.layout.d))
+
+    def apply_to_acting(self, G: torch.Tensor) -> None:
+        self._apply_rows(G)
+
     PARAMETERS = ""  # the name of X among the rows of state
 
     template: torch.nn.Module = _delegate("_models.template")
@@ -810,6 +850,11 @@ class Nodes:
         by_node = self.engine.select_buffers(rows, self.shared_buffers)
         return read_rows(by_node, self._models.buffer_sizes).to(self.X.device)
 
+    def write_buffers_of(self, rows: Sequence[int], B: torch.Tensor) -> None:  # a row for each, or one for all
+        if rows:
+            by_node = self.engine.select_buffers(rows, self.shared_buffers)
+            fill_buffers(by_node, self._models.buffer_sizes, B.expand(len(rows), -1), self.X)
+
     def holds_anywhere(self, condition: bool) -> bool:  # on any process that hosts a node; collective
         return bool(self.world.share_numbers(torch.full((len(self), 1), condition, device="cpu")).any())
 
@@ -849,6 +894,9 @@ class Nodes:
 
     def report_work_to(self, arrivals: Arrivals) -> None:
         self._ledger.arrivals = arrivals
+
+    def report_clients_to(self, server: Server) -> None:
+        self._ledger.server = server
 
     def without(self, absent: Mask) -> AbstractContextManager[None]:
         return self._ledger.leave_out(absent, self.get_named_rows)

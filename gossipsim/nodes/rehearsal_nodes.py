@@ -48,6 +48,9 @@ class RehearsalNodes(Nodes):
     def read_buffers_of(self, rows: Sequence[int]) -> Tensor:
         return self.X.new_zeros(len(rows), self.buffer_width, dtype=torch.float64)
 
+    def write_buffers_of(self, rows: Sequence[int], B: Tensor) -> None:
+        pass
+
     def write_buffers(self, B: Tensor) -> None:
         pass
 

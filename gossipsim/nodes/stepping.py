@@ -17,6 +17,7 @@ from gossipsim.engines.queries import CHOSEN, Data, Query
 from gossipsim.network import Clock, Mask
 from gossipsim.network.arrivals import Arrivals
 from gossipsim.nodes.buffers import list_running_statistics
+from gossipsim.nodes.clients import Server
 from gossipsim.nodes.hosted import HostedModels
 from gossipsim.nodes.objective import ObjectiveOracles
 from gossipsim.nodes.sample import StepSample
@@ -41,6 +42,7 @@ class StepLedger:
         used: The operations that the strategy has called, among those that give a setting its effect.
         acting: Mask (N,) of the nodes that take part.
         arrivals: The trips to an asynchronous server. Once they have begun, they include the time of all work.
+        server: Gives a server's model to the clients of `Nodes.select`.
         copies: Copies of the nodes for a debugger, if one has asked for them.
         hides_gradients: Whether the current update has computed its own gradients, as `descend` does.
     """
@@ -63,6 +65,8 @@ class StepLedger:
         self._finds_gradient = Problem(context.task).finds_gradient
         self._work: WorkMeter | None = None
         self.arrivals: Arrivals | None = None
+        self.server: Server | None = None
+        self._has_served = False
         self.copies: StepCopies | None = None
         self.hides_gradients = False
 
@@ -163,6 +167,8 @@ class StepLedger:
             self._has_gradient = Problem(self._context.task).has_gradient
         if needs_gradient and not self._has_gradient:
             raise ValueError(f"nodes.{oracle}: the functions have no gradient; write them in torch, or pass it as grad")
+        if self._has_served and self.server is not None:
+            self.server.update_acting(self.acting)
         self.used.add(oracle)
         self.used.add("own function" if has_function else "task's loss")
         self.oracle_requests += 1
@@ -222,6 +228,12 @@ class StepLedger:
             return None
         self.oracle_calls[list(rows), column] += calls_per_node
         return torch.tensor(rows, dtype=torch.int64, device="cpu").to(X.device, non_blocking=True)
+
+    def serve_model(self, X: torch.Tensor, x: torch.Tensor) -> None:
+        """Gives the server's model (d,) to the rows X of the nodes that take part. The others may lag from now on."""
+        assert self.server is not None
+        self._has_served = True
+        self.server.serve_model(X, x, self.acting)
 
     def list_acting_rows(self) -> Sequence[int]:
         """The positions of the hosted nodes that take part."""

@@ -1,10 +1,13 @@
 """Helps a built-in strategy when a user wraps it, or wraps its nodes."""
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import torch
 
 from gossipsim.mixing import Mix
+from gossipsim.network import Mask
+from gossipsim.nodes.clients import Clients
 from gossipsim.nodes.nodes import Nodes
 
 
@@ -26,3 +29,14 @@ def move_decay(nodes: Nodes, mix: Mix, G: torch.Tensor) -> AbstractContextManage
             mix.used.add("hidden move_decay")
         return nullcontext()
     return nodes.move_decay(G)
+
+
+@contextmanager
+def select_clients(nodes: Nodes, chosen: Mask) -> Iterator[Clients]:
+    """`nodes.select`. If the user has wrapped `grad` or `apply`, the clients call these with the rows of all nodes."""
+    if isinstance(nodes, Nodes) and vars(nodes).keys().isdisjoint(("grad", "apply")):
+        with nodes.select(chosen) as clients:
+            yield clients
+    else:
+        with nodes.only(chosen):
+            yield Clients(nodes, is_direct=False)

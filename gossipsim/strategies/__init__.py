@@ -46,7 +46,6 @@ Servers and all-reduce
     diloco                an outer optimizer
     streaming_diloco      the same in fragments
     outer                 outer optimizers
-    server_buffers        the buffers of a server's model
 
 Compression
     choco                 compressed gossip

@@ -210,7 +210,7 @@ class DiLoCo:
         )
         if participants.any():
             self._outer.step(nodes, x, mean)
-        nodes.X[:] = x
+        mix.set_rows(nodes.X, x)
 
     def _round_on_graph(self, nodes: Nodes, mix: Mix) -> None:
         x = nodes.X.clone()

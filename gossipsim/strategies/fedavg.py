@@ -39,11 +39,12 @@ import torch
 from gossipsim.mixing import Mix, Weights
 from gossipsim.mixing.robust import RobustRule, Statistic, Tolerance
 from gossipsim.network import Collective, Mask
-from gossipsim.nodes import Nodes
+from gossipsim.nodes import Clients, Nodes
+from gossipsim.nodes.server_buffers import average_buffers, init_buffers, send_buffers
+from gossipsim.nodes.wrappers import select_clients
 from gossipsim.spec.ranges import Fraction, NonNegativeInt, PositiveInt
 from gossipsim.spec.signature import checked
 from gossipsim.strategies.local_steps import Steps, choose_local_steps, steps_of, train_locally
-from gossipsim.strategies.server_buffers import average_buffers, init_buffers, send_buffers
 from gossipsim.strategies.strategy import Claims
 from gossipsim.strategies.uplink import compress_uplink
 from gossipsim.utils.spelling import spell_value
@@ -88,7 +89,7 @@ def train_clients(
     rule: RobustRule | None = None,
     local_epochs: int | None = None,
     reset_optimizer: bool = False,
-    step: Callable[[], None] | None = None,
+    step: Callable[[Clients], None] | None = None,
 ) -> torch.Tensor:
     """Local steps of the chosen nodes from the server's model; returns the mean (d,) of their models, or the rule's.
 
@@ -97,10 +98,11 @@ def train_clients(
     extra_bytes = nodes.buffer_bytes
     x = mix.from_server(nodes.server("x"), participants, extra_bytes=extra_bytes)
     mix.set_rows(nodes.X, x)
-    with nodes.only(participants):
+    with select_clients(nodes, participants) as clients:
         send_buffers(nodes)
         steps = steps_of(local_steps, mix.round)
-        train_locally(nodes, step or nodes.descend, steps, local_epochs, reset_optimizer=reset_optimizer)
+        take_step = nodes.descend if step is None else partial(step, clients)
+        train_locally(nodes, take_step, steps, local_epochs, reset_optimizer=reset_optimizer)
     average_buffers(nodes, mix, participants, weights)
     combine = mix.combine_at_server(torch.zeros_like(x) if mix.compresses else x, rule, model=x)
     if not mix.compresses:
@@ -220,5 +222,5 @@ class FedAvg:
             x[:] = mean
         mix.set_rows(nodes.X, x)
 
-    def _take_local_step(self, nodes: Nodes) -> None:
+    def _take_local_step(self, nodes: Nodes, clients: Clients) -> None:
         nodes.descend()

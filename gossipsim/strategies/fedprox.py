@@ -16,7 +16,7 @@ from typing import Literal
 
 from gossipsim.mixing.robust import Statistic
 from gossipsim.network import Collective
-from gossipsim.nodes import Nodes
+from gossipsim.nodes import Clients, Nodes
 from gossipsim.spec.ranges import Fraction, NonNegative, NonNegativeInt, PositiveInt
 from gossipsim.spec.signature import checked
 from gossipsim.strategies.fedavg import ClientWeights, FedAvg
@@ -79,8 +79,10 @@ class FedProx(FedAvg):
         """Whether any step differs from that of FedAvg."""
         return self.mu > 0 and (self.local_steps != 1 or self.local_epochs is not None)
 
-    def _take_local_step(self, nodes: Nodes) -> None:
-        if self.has_proximal_term:
-            nodes.apply(nodes.grad() + self.mu * (nodes.X - nodes.server("x")))
-        else:
+    def _take_local_step(self, nodes: Nodes, clients: Clients) -> None:
+        if not self.has_proximal_term:
             nodes.descend()
+            return
+        G = clients.grad()
+        rows = nodes.X.index_select(0, clients.index)
+        clients.apply(rows.sub_(nodes.server("x")).mul_(self.mu).add_(G))

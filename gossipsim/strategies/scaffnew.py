@@ -30,10 +30,10 @@ from typing import Literal
 from gossipsim.mixing import Mix
 from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
+from gossipsim.nodes.server_buffers import average_buffers, init_buffers
 from gossipsim.spec.ranges import Fraction
 from gossipsim.spec.signature import checked
 from gossipsim.strategies.rates import divide_by_rates, read_rates
-from gossipsim.strategies.server_buffers import average_buffers, init_buffers
 from gossipsim.strategies.strategy import Claims
 from gossipsim.utils.streams import draws
 

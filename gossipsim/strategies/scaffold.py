@@ -32,30 +32,42 @@ import torch
 
 from gossipsim.mixing import Mix
 from gossipsim.network import Collective
-from gossipsim.nodes import Nodes
+from gossipsim.nodes import Clients, Nodes
+from gossipsim.nodes.server_buffers import average_buffers, send_buffers
+from gossipsim.nodes.wrappers import select_clients
 from gossipsim.spec.ranges import Fraction, Positive, PositiveInt
 from gossipsim.spec.signature import checked, keeps_arguments
 from gossipsim.strategies.fedavg import ClientWeights, count_clients, get_client_weights, init_server, sample_clients
 from gossipsim.strategies.local_steps import Steps, choose_local_steps, steps_of, train_locally
 from gossipsim.strategies.outer import OuterSGD
-from gossipsim.strategies.server_buffers import average_buffers, send_buffers
 from gossipsim.strategies.strategy import Claims
 from gossipsim.strategies.uplink import compress_uplink
 
 
 def take_corrected_steps(
-    nodes: Nodes, steps: int, correction: torch.Tensor, epochs: int | None = None, *, reset_optimizer: bool = False
+    nodes: Nodes,
+    steps: int,
+    correction: torch.Tensor,
+    epochs: int | None = None,
+    *,
+    reset_optimizer: bool = False,
+    clients: Clients | None = None,
 ) -> torch.Tensor:
-    """`apply(G(X) + correction)` `steps` times, or for some epochs; returns the mean of these directions (n, d)."""
-    total = torch.zeros_like(nodes.X)
+    """`apply(G(X) + correction)` `steps` times, or for some epochs; returns the mean of these directions.
+
+    The correction and the result have a row for each hosted node, or for each of the `clients`.
+    """
+    stepping = nodes if clients is None else clients
+    rows = slice(None) if clients is None else clients.index
+    total = torch.zeros_like(correction)
 
     def step() -> None:
-        direction = nodes.grad() + correction
-        nodes.apply(direction)
-        total.add_(direction if epochs is None else direction * nodes.hosting(nodes.acting))
+        direction = stepping.grad() + correction
+        stepping.apply(direction)
+        total.add_(direction if epochs is None else direction * nodes.hosting(nodes.acting)[rows])
 
     counts = train_locally(nodes, step, steps, epochs, reset_optimizer=reset_optimizer)
-    return total / (counts if isinstance(counts, int) else counts.clamp(min=1))
+    return total / (counts if isinstance(counts, int) else counts[rows].clamp(min=1))
 
 
 def _count_messages(nodes: int, edges: float, participation: float) -> float:
@@ -131,22 +143,25 @@ class SCAFFOLD:
         x, c, c_i = nodes.server("x"), nodes.server("c"), nodes.rows("c_i")
         participants = sample_clients(nodes, mix, self.participation)
         x[:], c[:] = mix.from_server(torch.cat([x, c]), participants, extra_bytes=nodes.buffer_bytes).chunk(2)
-        nodes.X[:] = x
-        with nodes.only(participants):
+        mix.set_rows(nodes.X, x)
+        with select_clients(nodes, participants) as clients:
             send_buffers(nodes)
+            k = clients.index
             steps = steps_of(self.local_steps, mix.round)
-            D = take_corrected_steps(nodes, steps, c - c_i, self.local_epochs, reset_optimizer=self.reset_optimizer)
+            D = take_corrected_steps(
+                nodes, steps, c - c_i[k], self.local_epochs, reset_optimizer=self.reset_optimizer, clients=clients
+            )
         average_buffers(nodes, mix, participants, self._weights)
         upload = partial(mix.to_server, taking_part=participants, weights=self._weights, extra_bytes=nodes.buffer_bytes)
         if mix.compresses:
             updates = compress_uplink(nodes, mix, nodes.X - x, participants, error_feedback=self.error_feedback)
-            changes = compress_uplink(nodes, mix, D - c, participants, error_feedback=False)
-            new_c_i = c_i + changes.rows
+            differences = torch.zeros_like(c_i).index_copy_(0, k, D - c)
+            changes = compress_uplink(nodes, mix, differences, participants, error_feedback=False)
+            c_i[k] += changes.rows[k]
             means = torch.cat([x, c]) + upload(updates.join(changes))
         else:
-            new_c_i = (c_i - c) + D
-            means = upload(torch.cat([nodes.X, D], dim=1))
-        c_i[:] = torch.where(nodes.hosting(participants), new_c_i, c_i)
+            c_i[k] = (c_i[k] - c) + D
+            means = upload(torch.cat([nodes.X[k], D], dim=1))
         mean, mean_D = means.chunk(2)
         if participants.any():
             share = float(
@@ -156,4 +171,4 @@ class SCAFFOLD:
             )
             c[:] = (1 - share) * c + share * mean_D  # in this order exactly c_i for one node
             self._outer.update(x, mean, torch.zeros_like(x))
-        nodes.X[:] = x
+        mix.set_rows(nodes.X, x)

@@ -34,13 +34,13 @@ from gossipsim.compression import Compressor, Shapes
 from gossipsim.mixing import Mix
 from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
+from gossipsim.nodes.server_buffers import average_buffers
 from gossipsim.spec.ranges import Momentum, NonNegativeInt, Positive, PositiveInt
 from gossipsim.spec.signature import checked, keeps_arguments
 from gossipsim.strategies.diloco import Over, check_over
 from gossipsim.strategies.fedavg import ClientWeights, get_client_weights, init_server
 from gossipsim.strategies.local_steps import Steps, steps_of
 from gossipsim.strategies.outer import LR, MOMENTUM, NESTEROV, OptimizerLike, build_outer_optimizer
-from gossipsim.strategies.server_buffers import average_buffers
 from gossipsim.strategies.strategy import Claims, Fragments
 from gossipsim.utils.spelling import spell_value
 

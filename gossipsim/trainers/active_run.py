@@ -13,7 +13,7 @@ from gossipsim.nodes.personal import select_personal
 from gossipsim.spec.objects.gaps import fill_gaps, has_gaps
 from gossipsim.spec.objects.state import find_held_objects
 from gossipsim.spec.signature import Default
-from gossipsim.strategies import FedAvg, FedBuff
+from gossipsim.strategies import SCAFFOLD, DiLoCo, FedAvg, FedBuff, FedProx
 from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.trainers.algorithm.attributes import PartState
@@ -84,9 +84,10 @@ class ActiveRun:
         # Mixed state, drift and injected faults use the rows without a call to `catch_up`.
         reads_rows = trainer.mixes_state or "drift" in trainer.frequencies or components.run.faults
         self.mix.defers = trainer.is_light and not reads_rows
-        # So may a subclass, a wrapper or an attack.
-        is_plain = type(algorithm.strategy) in (FedAvg, FedBuff) and algorithm.byzantine is None
-        self.mix.idle_rows_lag = is_plain and not (trainer.personal or reads_rows)
+        self.mix.allows_lag = algorithm.byzantine is None and not (trainer.personal or reads_rows)
+        # So may a subclass or a wrapper.
+        is_plain = type(algorithm.strategy) in (FedAvg, FedProx, SCAFFOLD, DiLoCo, FedBuff)
+        self.mix.idle_rows_lag = self.mix.allows_lag and is_plain
 
         self._personal = select_personal(self.nodes.template, trainer.personal)
         presence = Presence(self.mix, self.nodes.step_clock, has_server=algorithm.claims.over == "server")
@@ -138,17 +139,21 @@ class ActiveRun:
             parameters=nodes.layout.d,
             round_steps=steps_per_round(self.components.algorithm.strategy),
             mean_bytes=2 * (ranks - 1) * nodes.layout.d * nodes.X.element_size(),
+            has_idle_clients=self.components.algorithm.has_idle_clients,
         )
 
     def _build_writer(self, emit: Emit) -> RecordWriter:
         trainer = self.trainer
         epoch_length = self.components.epoch_length
         assert epoch_length is not None
+        has_idle_clients = self.components.algorithm.has_idle_clients
         schedule = RecordSchedule(
             trainer.frequencies,
             trainer.evaluation_length(epoch_length),
-            trainer.snapshots(self.nodes.world.nodes, epoch_length, parameters=self.nodes.layout.d),
-            trainer.list_evaluation_fields(self.components.run.plotted),
+            trainer.snapshots(
+                self.nodes.world.nodes, epoch_length, parameters=self.nodes.layout.d, has_idle_clients=has_idle_clients
+            ),
+            trainer.list_evaluation_fields(self.components.run.plotted, has_idle_clients=has_idle_clients),
         )
         return RecordWriter(
             nodes=self.nodes,

@@ -39,6 +39,7 @@ class MonitoringPlan:
         parameters: int,
         round_steps: int | None,
         mean_bytes: int,
+        has_idle_clients: bool = False,
     ) -> None:
         self.total = trainer.total(epoch_length)
         self._unit = epoch_length if trainer.steps is None else 1  # of `eval_every`
@@ -49,10 +50,11 @@ class MonitoringPlan:
         self._evaluation_period = trainer.evaluation_length(epoch_length) or 0
         if self._evaluation_period and trainer.waits_for_rounds(nodes):
             self._evaluation_period = max(self._evaluation_period, self._round_steps)
-        snapshots = trainer.snapshots(nodes, epoch_length, parameters=parameters)
+        snapshots = trainer.snapshots(nodes, epoch_length, parameters=parameters, has_idle_clients=has_idle_clients)
         periods = trainer.frequencies | {SNAPSHOTS_KEY: snapshots.every}
         self._logged_periods = {name: periods[name] for name in trainer.requested if name not in SCALAR_FIELDS}
-        self._default_periods = set() if trainer.is_light else {periods["consensus"], snapshots.every}
+        is_light = trainer.is_light or has_idle_clients
+        self._default_periods = set() if is_light else {periods["consensus"], snapshots.every}
 
     def count_bytes(self) -> int:
         """The bytes between ranks for all these means."""

@@ -22,7 +22,7 @@ from gossipsim.engines.fast.objectives import ShardObjectives
 from gossipsim.engines.fast.steps import HAS_FUSED_ROUNDING, KERNEL_OPTIONS, CompiledStep
 from gossipsim.engines.fast.tape import Call
 from gossipsim.engines.finiteness import Cause, is_finite
-from gossipsim.engines.layout import aligned, allocate_padded, list_trainable_parameters
+from gossipsim.engines.layout import aligned, allocate_padded, list_rows, list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import AttachNodeId, Node
 from gossipsim.engines.refusals import UNEQUAL_BATCHES, Unstackable
@@ -272,18 +272,19 @@ class CompiledLoopEngine(LoopEngine):
             return
         X = self._context.X if points is None else aligned(points)
         self._backpropagate_adjacent(rows, {"row": X, "gradient": G})
-        self._context.add_noise(rows, (G[k] for k in rows))
+        self._context.add_noise(rows, list_rows(G, rows))
 
     def step(self, rows: Sequence[int], G: Tensor) -> None:
         if not self._is_shared:
             super().step(rows, G)
         elif (step := self._get_kernel_step()) is not None:
-            tensors = step.begin(make_rows_contiguous(G.to(self._context.X)), {k: self.optimizers[k] for k in rows})
-            for k in rows:
+            G = make_rows_contiguous(G.to(self._context.X))
+            tensors = step.begin(G, {k: self.optimizers[k] for k in rows})
+            for k, tensors["gradient"] in zip(rows, list_rows(G, rows), strict=True):
                 step.program.run(1, tensors, first=k)
         else:
-            for k in rows:
-                self._step_shared_model(k, G[k])
+            for k, gradient in zip(rows, list_rows(G, rows), strict=True):
+                self._step_shared_model(k, gradient)
 
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
         if not self._prepare_shared_batches(rows):
@@ -292,7 +293,7 @@ class CompiledLoopEngine(LoopEngine):
             tensors = step.begin(self._gradient, {k: self.optimizers[k] for k in rows})
             self._backpropagate_adjacent(rows, tensors, step.calls)
         else:
-            G = self._gradient.expand_as(self._context.X)  # one row serves each node in turn
+            G = self._gradient[None]  # one row serves each node in turn
             for k in rows:
                 self.compute_gradients([k], None, G, keep_losses)
                 self.step([k], G)
@@ -336,9 +337,11 @@ class CompiledLoopEngine(LoopEngine):
             return k - position, [(values.shape, values.dtype) for values in self._get_batch(k)]
 
         for _, entries in itertools.groupby(enumerate(rows), describe_range):
-            own = [k for _, k in entries]
+            positions, own = zip(*entries, strict=True)
             inputs, targets = map(torch.stack, zip(*map(self._get_batch, own), strict=True))
             own_tensors = _select_rows(tensors, slice(own[0], own[-1] + 1))
+            if (G := tensors["gradient"]).dim() == 2 and len(G) == len(rows):
+                own_tensors["gradient"] = G[positions[0] : positions[-1] + 1]
             batch = inputs, targets
             losses = _backpropagate_nodes(self._network, self._context, own, own_tensors, batch, followup_calls)
             for k, loss in zip(own, losses.tolist(), strict=True):

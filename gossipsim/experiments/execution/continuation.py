@@ -173,7 +173,12 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> str
         return "a schedule or a formula depends on the length of the run"
     assert facts.epoch_length is not None
     total = trainer.total(facts.epoch_length)
-    snapshots = trainer.snapshots(objects.algorithm.nodes, facts.epoch_length, parameters=facts.optimizer.parameters)
+    snapshots = trainer.snapshots(
+        objects.algorithm.nodes,
+        facts.epoch_length,
+        parameters=facts.optimizer.parameters,
+        has_idle_clients=objects.algorithm.has_idle_clients,
+    )
     reason = "it has been deleted"
     for source in shorter:
         stored = read_stored_run(source)

@@ -84,6 +84,11 @@ class Algorithm:
         return self.nodes > 1 and self.claims.over == "none"
 
     @property
+    def has_idle_clients(self) -> bool:
+        """Whether a server leaves some of several nodes out of a step."""
+        return self.nodes > 1 and self.claims.over == "server" and not self.claims.full_participation
+
+    @property
     def averages_buffers(self) -> bool:
         """Whether `average_buffers` is set and applies. A server sends the buffers with its own messages."""
         has_peers = self.nodes > 1 and self.claims.over not in ("server", "none")

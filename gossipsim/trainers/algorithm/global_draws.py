@@ -25,7 +25,10 @@ FIRST_ROUNDS = 16
 PERIOD = 251
 """Rounds between later ones that are watched. A prime, so that they meet a draw in every k-th round."""
 
-_OPERATIONS = ("grad", "grad_on_shards", "descend", "apply", "loss", "hvp", "forward", "lmo", "prox", "compress")
+_OPERATIONS = (
+    *("grad", "grad_of_acting", "grad_on_shards", "descend", "apply", "apply_to_acting"),
+    *("loss", "hvp", "forward", "lmo", "prox", "compress"),
+)
 """The methods of nodes that run other code: models, data sets, optimizers, callbacks, or the user's own loop."""
 
 

@@ -6,7 +6,7 @@ from gossipsim.mixing import Mix
 from gossipsim.mixing.messages import Compression, row_bytes
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import Personal, SharedNodes
-from gossipsim.strategies.server_buffers import ServerBuffers
+from gossipsim.nodes.server_buffers import ServerBuffers
 from gossipsim.strategies.strategy import Strategy, claims_of
 
 
@@ -53,4 +53,5 @@ class Personalized:
             )
         self._shared.read_rows()
         self.strategy.round(self._shared, mix)
+        mix.end_round()
         self._shared.write_rows()

@@ -18,7 +18,7 @@ from gossipsim.network import Byzantine, Links, Network
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import Personal
 from gossipsim.nodes.rows_mark import RowsMark
-from gossipsim.strategies.server_buffers import ServerBuffers
+from gossipsim.nodes.server_buffers import ServerBuffers
 from gossipsim.strategies.strategy import Strategy, claims_of
 from gossipsim.trainers.algorithm.attributes import PartState
 from gossipsim.trainers.algorithm.buffer_averaging import BufferAveraging
@@ -55,6 +55,7 @@ def connect(
     mix.model_bytes = row_bytes(nodes.X)
     mix.uniform = nodes.draw_uniform
     nodes.report_work_to(mix.arrivals)
+    nodes.report_clients_to(mix)
     if mix.clock is not None and mix.clock.computes:
         nodes.charge_work_to(mix.clock)
     return mix
@@ -162,6 +163,7 @@ class RoundRunner:
                 self._personalized.round(nodes, self.mix)
         else:  # even empty contexts measurably slow down the round of a small model
             self._personalized.round(nodes, self.mix)
+        self.mix.end_round()
         if "mean" in nodes.used:
             nodes.used.add(UNCOUNTED_MEAN)
 
