@@ -114,11 +114,17 @@ class Batches:
         if self.min_last_batch is not None and not self._whole:
             return self._next_within_pass(k, self.min_last_batch)
         begin, length, size = self._extents[k]
+        if self._whole:
+            return self.shard(k).clone()
         position = int(self.positions[k])
-        if self._whole or self._order is None or position + size > length:
-            return self.next_of(range(k, k + 1))[0]
+        order = self._get_orders()
+        batch = order[begin + position : begin + min(position + size, length)].copy()
         self.positions[k] = position + size
-        return torch.from_numpy(self._order[begin + position : begin + position + size].copy())
+        if len(batch) < size:  # the next pass completes it
+            self._shuffle(np.array([k]))
+            self.positions[k] = missing = size - len(batch)
+            batch = np.concatenate([batch, order[begin : begin + missing]])
+        return torch.from_numpy(batch)
 
     def next_each(self, nodes: range) -> tuple[NDArray[np.int64], torch.Tensor]:
         """The next batches of consecutive nodes with equal :attr:`sizes`: their actual sizes, and all their indices."""
