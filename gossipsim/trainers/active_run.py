@@ -28,7 +28,7 @@ from gossipsim.trainers.epochs import EpochCounter
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.loop import TrainingLoop
-from gossipsim.trainers.monitoring_plan import MonitoringPlan
+from gossipsim.trainers.monitoring_plan import MonitoringPlan, plan_evaluation_fields, plan_snapshots
 from gossipsim.trainers.options import CheckedOptions
 from gossipsim.trainers.outside_state import StateWatch
 from gossipsim.trainers.part_states import UserParts
@@ -150,10 +150,10 @@ class ActiveRun:
         schedule = RecordSchedule(
             trainer.frequencies,
             trainer.evaluation_length(epoch_length),
-            trainer.snapshots(
-                self.nodes.world.nodes, epoch_length, parameters=self.nodes.layout.d, has_idle_clients=has_idle_clients
+            plan_snapshots(
+                trainer, self.nodes.world.nodes, epoch_length, self.nodes.layout.d, has_idle_clients=has_idle_clients
             ),
-            trainer.list_evaluation_fields(self.components.run.plotted, has_idle_clients=has_idle_clients),
+            plan_evaluation_fields(trainer, self.components.run.plotted, has_idle_clients=has_idle_clients),
         )
         return RecordWriter(
             nodes=self.nodes,

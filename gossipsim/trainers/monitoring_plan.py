@@ -4,10 +4,17 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Set
+from collections.abc import Collection, Set
 from typing import TYPE_CHECKING
 
-from gossipsim.trainers.record_schedule import AUTO_EVALUATIONS, LOG_SPACED, SCALAR_FIELDS, SNAPSHOTS_KEY, find_next_due
+from gossipsim.trainers.record_schedule import (
+    AUTO_EVALUATIONS,
+    LOG_SPACED,
+    SCALAR_FIELDS,
+    SNAPSHOTS_KEY,
+    Snapshots,
+    find_next_due,
+)
 from gossipsim.utils.spelling import spell_setting
 
 if TYPE_CHECKING:
@@ -16,6 +23,26 @@ if TYPE_CHECKING:
 
 ADVISED_SHARE = 0.1
 """The advice leaves evaluations this share of the algorithm's bytes, well below the share that causes a note."""
+
+
+def plan_snapshots(
+    trainer: CheckedOptions, nodes: int, epoch_length: int, parameters: int, *, has_idle_clients: bool
+) -> Snapshots:
+    """The steps with a snapshot. If a step moves only some rows, a mean of all rows would cost more than that step."""
+    snapshots = trainer.snapshots(nodes, epoch_length, parameters=parameters)
+    if has_idle_clients and trainer.snapshots_every is None:
+        return snapshots.keep_evaluations()
+    return snapshots
+
+
+def plan_evaluation_fields(
+    trainer: CheckedOptions, plotted: Collection[str], *, has_idle_clients: bool
+) -> frozenset[str]:
+    """The fields of steps.jsonl that are written only at evaluations; see :func:`plan_snapshots`."""
+    fields = trainer.list_evaluation_fields(plotted)
+    if has_idle_clients:
+        fields |= trainer.frequencies.keys() - SCALAR_FIELDS - {*plotted, *trainer.requested}
+    return fields
 
 
 class MonitoringPlan:
@@ -50,7 +77,7 @@ class MonitoringPlan:
         self._evaluation_period = trainer.evaluation_length(epoch_length) or 0
         if self._evaluation_period and trainer.waits_for_rounds(nodes):
             self._evaluation_period = max(self._evaluation_period, self._round_steps)
-        snapshots = trainer.snapshots(nodes, epoch_length, parameters=parameters, has_idle_clients=has_idle_clients)
+        snapshots = plan_snapshots(trainer, nodes, epoch_length, parameters, has_idle_clients=has_idle_clients)
         periods = trainer.frequencies | {SNAPSHOTS_KEY: snapshots.every}
         self._logged_periods = {name: periods[name] for name in trainer.requested if name not in SCALAR_FIELDS}
         is_light = trainer.is_light or has_idle_clients

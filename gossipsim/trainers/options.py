@@ -154,12 +154,10 @@ class CheckedOptions(TrainerOptions):
         """Steps of the run."""
         return self.steps if self.steps is not None else (self.epochs or 0) * epoch_length
 
-    def snapshots(
-        self, nodes: int, epoch_length: int, *, parameters: int = 0, has_idle_clients: bool = False
-    ) -> Snapshots:
+    def snapshots(self, nodes: int, epoch_length: int, *, parameters: int = 0) -> Snapshots:
         """The steps with a snapshot in nodes.jsonl; for the options see :meth:`Snapshots.plan`."""
         total, every = self.total(epoch_length), self.evaluation_length(epoch_length)
-        is_quiet = self.is_light or has_idle_clients or is_recording_off(self.frequencies, every, total)
+        is_quiet = self.is_light or is_recording_off(self.frequencies, every, total)
         return Snapshots.plan(
             nodes=nodes,
             total=total,
@@ -169,20 +167,13 @@ class CheckedOptions(TrainerOptions):
             between_evaluations=not is_quiet,
         )
 
-    def list_evaluation_fields(
-        self, plotted: Collection[str] = (), *, has_idle_clients: bool = False
-    ) -> frozenset[str]:
+    def list_evaluation_fields(self, plotted: Collection[str] = ()) -> frozenset[str]:
         """The fields of steps.jsonl that are written only at steps with an evaluation.
 
         Args:
             plotted: The metrics of the experiment's `figures`.
-            has_idle_clients: Whether a step moves only some rows. A mean of all rows would cost more than that.
         """
-        costly = {"suboptimality"} - {*plotted}
-        if self.is_light:
-            costly = self.frequencies.keys() - SCALAR_FIELDS
-        elif has_idle_clients:
-            costly = self.frequencies.keys() - SCALAR_FIELDS - {*plotted}
+        costly = self.frequencies.keys() - SCALAR_FIELDS if self.is_light else {"suboptimality"} - {*plotted}
         return frozenset(costly - {*self.requested})
 
 

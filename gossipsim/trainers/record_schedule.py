@@ -219,6 +219,10 @@ class Snapshots:
     def __bool__(self) -> bool:
         return self.every > 0
 
+    def keep_evaluations(self) -> Snapshots:
+        """Only those at evaluations and at both ends."""
+        return Snapshots(ONLY_AT_ENDS, self.evaluations) if self else self
+
     def due(self, step: int, evaluated_steps: int = 1) -> bool:
         """Whether a step has a snapshot. The last step of a run always has one.
 

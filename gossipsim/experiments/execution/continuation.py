@@ -33,6 +33,7 @@ from gossipsim.results.states import RESULT_STATES
 from gossipsim.spec.config import RunSpec
 from gossipsim.spec.config.trainer_options import read_cost_budget
 from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, DamagedCheckpoint
+from gossipsim.trainers.monitoring_plan import plan_snapshots
 from gossipsim.trainers.part_states import STATE_DICT_REMEDY, list_omitted
 from gossipsim.trainers.record_schedule import Snapshots, choose_round_interval
 from gossipsim.trainers.supervised import SupervisedTrainer
@@ -173,10 +174,11 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> str
         return "a schedule or a formula depends on the length of the run"
     assert facts.epoch_length is not None
     total = trainer.total(facts.epoch_length)
-    snapshots = trainer.snapshots(
+    snapshots = plan_snapshots(
+        trainer,
         objects.algorithm.nodes,
         facts.epoch_length,
-        parameters=facts.optimizer.parameters,
+        facts.optimizer.parameters,
         has_idle_clients=objects.algorithm.has_idle_clients,
     )
     reason = "it has been deleted"
