@@ -10,7 +10,7 @@ from gossipsim.experiments.builder.tasks import load_task
 from gossipsim.experiments.builder.trained import rebuild_spec
 from gossipsim.results.run_record import REVISION
 from tests.helpers import spec
-from tests.tasks.test_image_tasks import fake_mnist
+from tests.utils.files.idx_files import fake_mnist
 
 pytestmark = pytest.mark.slow
 

@@ -22,16 +22,7 @@ from gossipsim.tasks import (
     downloads,
 )
 from tests import warm
-from tests.utils.files.idx_files import write_idx
-
-
-def fake_mnist(root, name="MNIST", train=60, held_out=40, compress=False):
-    rng = np.random.default_rng(0)
-    for prefix, count in (("train", train), ("t10k", held_out)):
-        folder = root / name / "raw"
-        images = rng.integers(0, 256, (count, 28, 28), dtype=np.uint8)
-        write_idx(folder / f"{prefix}-images-idx3-ubyte", images, compress)
-        write_idx(folder / f"{prefix}-labels-idx1-ubyte", rng.integers(0, 10, count, dtype=np.uint8), compress)
+from tests.utils.files.idx_files import fake_mnist
 
 
 def test_digits_task_has_the_default_split_and_shape():

@@ -51,3 +51,12 @@ def write_idx(path, array, compress=False):
     content = header + array.tobytes()
     path.parent.mkdir(parents=True, exist_ok=True)
     path.with_name(path.name + (".gz" if compress else "")).write_bytes(gzip.compress(content) if compress else content)
+
+
+def fake_mnist(root, name="MNIST", train=60, held_out=40, compress=False):
+    rng = np.random.default_rng(0)
+    for prefix, count in (("train", train), ("t10k", held_out)):
+        folder = root / name / "raw"
+        images = rng.integers(0, 256, (count, 28, 28), dtype=np.uint8)
+        write_idx(folder / f"{prefix}-images-idx3-ubyte", images, compress)
+        write_idx(folder / f"{prefix}-labels-idx1-ubyte", rng.integers(0, 10, count, dtype=np.uint8), compress)
