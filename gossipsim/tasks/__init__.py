@@ -50,7 +50,6 @@ The user's own data
     signatures         what a model's forward takes
     conventions        how to call the loss and the metrics
     broadcasting       notices outputs that are broadcast against targets
-    fitting            adapts the task to a model
     input_gradients    autograd for models that differentiate their input
     model_loss         models that compute their own loss
 

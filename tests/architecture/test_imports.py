@@ -39,7 +39,6 @@ OWNERS = {
 LATER_IMPORTS = {
     "gossipsim.spec.given": "gossipsim.spec.objects.",
     "gossipsim.spec.locate": "gossipsim.spec.given",
-    "gossipsim.tasks.dataset": "gossipsim.tasks.fitting",
 }
 """The imports within functions that lead to a module which builds on the importer."""
 
