@@ -7,6 +7,8 @@ The interface
     outside_row        buffers and frozen parameters, which are in no row
     model_state        state in plain attributes, which is stored with the buffers
     queries            losses and derivatives for strategies
+    function_calls     a strategy's own function of a model and a batch
+    norm_clipping      clip_grad_norm, in the step or before a strategy's momentum
     decay              the weight decay of SGD as a term of the gradient
     optimizer_state    optimizer state for checkpoints
 
