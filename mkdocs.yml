@@ -131,6 +131,9 @@ nav:
       - reference/ranking.md
       - reference/result_rules.md
       - reference/reuse_rules.md
+      - reference/process_rules.md
+      - reference/engines.md
+      - reference/purity.md
       - reference/compatibility.md
       - reference/systems.md
       - reference/gossip_fw_bench.md
