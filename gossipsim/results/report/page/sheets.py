@@ -1,13 +1,15 @@
 """The LaTeX export of a table of report.html. It is read from the table's HTML, so it has what the page shows."""
 
+import base64
+import gzip
 import html
+import json
 import re
 from typing import NamedTuple
 
 from markupsafe import Markup
 
 from gossipsim.results.report.latex_layout import choose_layout, measure_number, size_labels, size_numbers
-from gossipsim.results.report.page.explorer import format_script_json
 from gossipsim.results.report.typesetting import (
     escape_latex,
     format_latex_head,
@@ -24,7 +26,10 @@ class _Field(NamedTuple):
 
 
 def typeset_sheet(table_html: str) -> Markup:
-    """JSON with the `lines` of the file. A list among them has a line per row, which the page sorts like its table."""
+    """The lines of the file as JSON, compressed with gzip and encoded as base64.
+
+    A list among them has a line per row, which the page sorts like its table.
+    """
     head, *body = _read_rows(table_html)
     count = next((index for index, field in enumerate(head) if field.is_number), len(head))
     labels = []
@@ -53,7 +58,8 @@ def typeset_sheet(table_html: str) -> Markup:
         lines.append(rows)
     typeset = "".join(field.latex for row in (head, *body) for field in row)
     comments = [f"% {text}" for text in list_latex_requirements(typeset, is_long=is_long)]
-    return format_script_json(lines=[*comments, *lines, r"\bottomrule", end])
+    text = json.dumps([*comments, *lines, r"\bottomrule", end])
+    return Markup(base64.b64encode(gzip.compress(text.encode(), mtime=0)).decode())
 
 
 def _read_rows(table_html: str) -> list[list[_Field]]:

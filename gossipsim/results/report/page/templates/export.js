@@ -58,12 +58,12 @@ const tableFormats = {
 for (const button of document.querySelectorAll(".sheet .export")) {
   const sheet = button.closest(".sheet"), table = sheet.querySelector("table");
   const places = new Map([...table.tBodies[0].rows].map((row, place) => [row, place])); // before the reader sorts
-  onExport(button, () => {
+  onExport(button, async () => {
     const rows = [...table.rows].map((row) => [...row.cells]);
     if (!button.value) return copyText(button, rows.map((row) => row.map(textOf).join("\t")).join("\n"));
     const notes = [sheet.dataset.title, sheet.dataset.note].filter(Boolean).map((text) => text.replace(/\s+/g, " "));
     const sort = (lines) => [...table.tBodies[0].rows].map((row) => lines[places.get(row)]);
-    const latex = JSON.parse(sheet.querySelector(".latex").textContent).lines.flatMap((line) => (Array.isArray(line) ? sort(line) : line));
+    const latex = JSON.parse(await unzip(sheet.dataset.latex)).flatMap((line) => (Array.isArray(line) ? sort(line) : line));
     saveText(`${nameFile(sheet, sheet.dataset.name)}.${button.value}`, `${tableFormats[button.value](rows, notes, latex).join("\n")}\n`);
   });
 }
