@@ -256,13 +256,14 @@ class LoopEngine(Engine):
     def _backpropagate_terms(self, k: int, terms: Iterable[LossTerm]) -> None:
         context = self._context
         total_loss = 0.0
-        for tensors, gradients, loss in terms:
-            if context.config.user_code:  # its hooks and autograd functions may draw random numbers
-                with global_stream(context.streams.of("model", k)):
+        with context.config.allowing_tf32():
+            for tensors, gradients, loss in terms:
+                if context.config.user_code:  # its hooks and autograd functions may draw random numbers
+                    with global_stream(context.streams.of("model", k)):
+                        torch.autograd.backward(tensors, gradients)
+                else:
                     torch.autograd.backward(tensors, gradients)
-            else:
-                torch.autograd.backward(tensors, gradients)
-            total_loss += self._detach_loss(loss)
+                total_loss += self._detach_loss(loss)
         if self._on_gpu or not math.isfinite(total_loss):
             context.finiteness.origins.check_losses(slice(k, k + 1), torch.as_tensor(total_loss))
         self._record_loss(k, total_loss)
@@ -685,7 +686,8 @@ class LoopEngine(Engine):
                 with AttachNodeId(node.id), self._context.borrow_rngs():
                     if query.read_samples is not None:  # its shard or its validation samples stand in for the batch
                         node.batch = query.read_samples(k)
-                    self._answer_node(k, query, out[k])
+                    with self._context.config.allowing_tf32():
+                        self._answer_node(k, query, out[k])
             except Exception as error:
                 self._diverge_or_raise(error, k, out[k])
             finally:

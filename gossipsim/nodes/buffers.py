@@ -111,8 +111,8 @@ def read_rows(by_node: Sequence[Sequence[Tensor]], sizes: Sequence[int]) -> Tens
             B.index_copy_(1, columns, flatten_all(buffers).detach().view(len(B), -1).double())
         return B
     parts_by_buffer = []
-    for buffers, size in zip(zip(*by_node, strict=True), sizes, strict=True):
-        parts = [_flatten_to_size(view_as_real(buffer), size) for buffer in buffers]
+    for same_buffers, size in zip(zip(*by_node, strict=True), sizes, strict=True):
+        parts = [_flatten_to_size(view_as_real(buffer), size) for buffer in same_buffers]
         parts_by_buffer.append(torch.stack(parts).detach().double())
     return torch.cat(parts_by_buffer, dim=1)
 

@@ -872,7 +872,7 @@ class Nodes:
         counts = {"gradient_evals": self.gradient_evals, "sample_gradients": self.engine.sample_gradients}
         for name, by_strategy in zip(("lmo_calls", "projections"), self.oracle_calls.sum(0).tolist(), strict=True):
             if self.oracles.is_nonsmooth or hasattr(self.template_optimizer, name):
-                counts[name] = by_strategy + sum(getattr(own, name, 0) or 0 for own in self.engine.optimizers)
+                counts[name] = by_strategy + self.engine.count_optimizer_calls(name)
         return counts | dict(zip(COUNTED_ORACLES.values(), self.objective.counts.sum(0).tolist(), strict=True))
 
     def epsilon(self) -> float:

@@ -29,7 +29,7 @@ from gossipsim.data.sources import LoaderBatches
 from gossipsim.engines.base import Engine, EngineContext, OptimizedRows, PassState, fill_learning_rates
 from gossipsim.engines.decay import add_decay, list_sgd_groups
 from gossipsim.engines.finiteness import Cause, find_non_finite, is_finite, mask_non_finite, needs_finite_gradients
-from gossipsim.engines.layout import aligned, allocate_padded, list_trainable_parameters
+from gossipsim.engines.layout import aligned, allocate_padded, join_columns, list_trainable_parameters, split_columns
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import Node
 from gossipsim.engines.optimizer_state import optimizer_to_tree, restore_optimizer, restore_scheduler, scheduler_to_tree
@@ -379,11 +379,11 @@ class StackedEngine(Engine):
         """The gradients of a block's nodes on their batches."""
         context, leaves = self._context, block.parameters
         if context.X.is_cuda:
-            _split_columns((context.X if points is None else points)[block.slice], block.columns)
+            split_columns((context.X if points is None else points)[block.slice], block.columns)
         elif points is not None:
             leaves = [nn.Parameter(view) for view in context.layout.stacked_views(points[block.slice])]
         inputs, targets = self._get_batch(block)
-        with self._attempt_pass(block) as use_node_stream:
+        with self._attempt_pass(block) as use_node_stream, context.config.allowing_tf32():
             losses = self._forward(block, leaves, (inputs, targets), use_node_stream)
             gradients: Gradients = torch.autograd.grad(losses, leaves, torch.ones_like(losses), allow_unused=True)
         block.unused = [index for index, gradient in enumerate(gradients) if gradient is None]
@@ -416,7 +416,7 @@ class StackedEngine(Engine):
         """Writes the gradients of a block's nodes into `rows`, with the task's gradient noise."""
         gradients = self._compute_block_gradients(block, points, keep_losses)
         if rows.is_cuda and not block.unused:
-            _join_columns([gradient for gradient in gradients if gradient is not None], rows)
+            join_columns([gradient for gradient in gradients if gradient is not None], rows)
         else:
             for view, gradient in zip(self._context.layout.stacked_views(rows), gradients, strict=True):
                 view.zero_() if gradient is None else view.copy_(gradient)
@@ -434,7 +434,7 @@ class StackedEngine(Engine):
         views = self._context.layout.stacked_views(G)
         if G.is_cuda:
             views = [G.new_empty(view.shape) for view in views]
-            _split_columns(G, views)
+            split_columns(G, views)
         directions: list[torch.Tensor | None] = list(views)
         for index in block.unused:
             view = directions[index]
@@ -482,7 +482,7 @@ class StackedEngine(Engine):
     def _step_optimizer(self, block: Block, gradients: Gradients) -> None:
         X = self._context.X[block.slice]
         if X.is_cuda:
-            _split_columns(X, block.columns)
+            split_columns(X, block.columns)
             # A single gradient with other strides would make torch step the parameters one by one.
             gradients = [None if gradient is None else gradient.contiguous() for gradient in gradients]
         for p, gradient in zip(block.parameters, gradients, strict=True):
@@ -496,7 +496,7 @@ class StackedEngine(Engine):
             for p in block.parameters:  # the step of the whole block is lost
                 p.data.fill_(torch.nan)
         if X.is_cuda:
-            _join_columns(block.columns, X)
+            join_columns(block.columns, X)
         self._context.finiteness.origins.check_optimizer_step(block.slice, X, gradients)
         for p, address in zip(block.parameters, block.addresses, strict=True):
             p.grad = None
@@ -590,17 +590,6 @@ def _split_among_nodes(samples: Batch, count: int) -> Batch:
     """Inputs and targets, (count, batch, ...) each and aligned for every node, from concatenated batches."""
     inputs, targets = (aligned(values.view(count, len(values) // count, *values.shape[1:])) for values in samples)
     return inputs, targets
-
-
-def _split_columns(X: torch.Tensor, parts: Sequence[torch.Tensor]) -> None:
-    """Copies rows (n, d) into contiguous parts (n, ...). CUDA has a single kernel for that if X is contiguous."""
-    columns = [part if part.dim() == 2 else part.view(len(X), -1) for part in parts]
-    torch.split_with_sizes_copy(X.contiguous(), [part.shape[1] for part in columns], 1, out=columns)
-
-
-def _join_columns(parts: Sequence[torch.Tensor], X: torch.Tensor) -> None:
-    """Copies parts (n, ...) into rows (n, d)."""
-    X.copy_(torch.cat([part if part.dim() == 2 else part.reshape(len(X), -1) for part in parts], 1))
 
 
 def _save_buffers(buffer_slots: Iterable[dict[str, Any]]) -> Callable[[], None]:
