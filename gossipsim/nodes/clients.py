@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 
-if TYPE_CHECKING:
-    from gossipsim.network import Mask
-    from gossipsim.nodes.nodes import Nodes
+from gossipsim.network import Mask
 
 
 class Server(Protocol):
@@ -21,6 +19,24 @@ class Server(Protocol):
     def update_acting(self, acting: Mask) -> None: ...
 
 
+class SteppingNodes(Protocol):
+    """The part of `nodes` that clients use."""
+
+    acting: Mask
+    ids: range
+
+    @property
+    def X(self) -> Tensor: ...  # noqa: N802  the usual notation for a matrix
+
+    def grad(self) -> Tensor: ...
+
+    def apply(self, G: Tensor) -> None: ...
+
+    def grad_of_acting(self) -> Tensor: ...
+
+    def apply_to_acting(self, G: Tensor) -> None: ...
+
+
 class Clients:
     """The m hosted nodes that `nodes.select` has chosen. In some processes, m can be 0.
 
@@ -29,7 +45,7 @@ class Clients:
             `L[index] = ...` writes their rows of a matrix L (n, d).
     """
 
-    def __init__(self, nodes: Nodes, *, is_direct: bool) -> None:
+    def __init__(self, nodes: SteppingNodes, *, is_direct: bool) -> None:
         """Without `is_direct`, it calls `nodes.grad` and `nodes.apply`, which a subclass or a wrapper may change."""
         self._nodes = nodes
         self._is_direct = is_direct
