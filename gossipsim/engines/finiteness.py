@@ -168,11 +168,11 @@ class Origins:
     def check_gradients(self, G: Tensor, rows: Sequence[int] = ()) -> None:
         """Ends an operation that returns gradients, with a row for each hosted node or for each of these `rows`."""
         if self._X is not None and not _is_surely_finite(G):
-            mask = find_non_finite_rows(G)
+            magnitudes = _find_magnitudes(G)
             if len(G) < len(self._X):
                 index = torch.tensor(rows, dtype=torch.int64, device="cpu").to(G.device, non_blocking=True)
-                mask = mask.new_zeros(len(self._X)).index_copy_(0, index, mask)
-            self._mark_where(slice(None), mask, Cause.GRADIENT)
+                magnitudes = magnitudes.new_zeros(len(self._X)).index_copy_(0, index, magnitudes)
+            self._submit(magnitudes, partial(self._judge_values, self._now, slice(None), Cause.GRADIENT))
         self._operation += 1
 
     def check_update(self, rows: Sequence[int], *, hides_gradients: bool) -> None:

@@ -43,6 +43,14 @@ def test_an_inner_only_keeps_the_shapes_of_the_clients():
     assert_values(nodes.X, [[0, 0, 0], [0, 0, 0], (CENTERS[2] / 2).tolist()])
 
 
+def test_a_gradient_that_is_not_finite_marks_its_own_client():
+    nodes = make_nodes()
+    origins = nodes.finiteness.origins
+    origins.enable(nodes.X)
+    origins.check_gradients(torch.tensor([[0.0, 0, 0], [0, torch.nan, 0]]), [0, 2])
+    assert origins.marks.bool().tolist() == [False, False, True]
+
+
 class Plain:
     """FedProx on the rows of all nodes. With `by_loss`, the clients with the highest losses take part."""
 
