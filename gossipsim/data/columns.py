@@ -8,6 +8,7 @@ Both tell their shape and type as a tensor does, and select samples. Nothing com
 
 from __future__ import annotations
 
+import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, cast
 import numpy as np
 import torch
 from torch import Tensor
+from torch.nn.utils.rnn import PackedSequence
 
 Key = int | slice | Tensor | list[int]
 """Selects samples."""
@@ -221,3 +223,20 @@ def copy_batch_to(values: Tensor, device: torch.device, dtype: torch.dtype | Non
     with suppress(RuntimeError):  # the system limits pinned memory
         values = values.pin_memory()
     return values.to(device=device, dtype=dtype, non_blocking=True)
+
+
+def convert_batch(batch: Any, device: torch.device, dtype: torch.dtype | None) -> Any:
+    """A batch on a device. Floating-point tensors get `dtype`, unless that is None."""
+    if isinstance(batch, Tensor):
+        return copy_batch_to(batch, device, dtype if batch.is_floating_point() else None)
+    if isinstance(batch, PackedSequence):
+        values: Any = batch
+        return values.to(device=device, dtype=dtype if batch.data.is_floating_point() else None)
+    if isinstance(batch, Mapping):
+        converted: Any = copy.copy(batch)
+        converted.update({name: convert_batch(value, device, dtype) for name, value in batch.items()})
+        return converted
+    if isinstance(batch, tuple | list):
+        parts = [convert_batch(part, device, dtype) for part in batch]
+        return getattr(batch, "_make", type(batch))(parts)
+    return batch.to(device) if hasattr(batch, "to") else batch

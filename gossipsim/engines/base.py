@@ -24,6 +24,7 @@ from torch import nn
 
 from gossipsim.data.augment import NO_AUGMENTATION, Augmentation
 from gossipsim.data.batches import Batches
+from gossipsim.data.columns import convert_batch
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
 from gossipsim.engines.accumulation import is_mean_over_samples
@@ -36,7 +37,6 @@ from gossipsim.engines.norm_clipping import NormClipping
 from gossipsim.engines.queries import Query
 from gossipsim.engines.reading import BatchReader
 from gossipsim.engines.tracing.watch import TraceWatch
-from gossipsim.tasks.batches import convert_batch
 from gossipsim.utils.streams import NonTorchRngs, draw_seed, generator, redirect_all_rngs
 from gossipsim.utils.trees import Tree
 

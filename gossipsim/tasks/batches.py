@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn.utils.rnn import PackedSequence
 
-from gossipsim.data.columns import copy_batch_to
 from gossipsim.data.samples import INPUT_NAMES, READ_BATCH_SIZE, TARGET_NAMES, iter_with_progress
 from gossipsim.data.sources import Source
 from gossipsim.tasks.input_choice import find_usual_input
@@ -175,20 +172,3 @@ def parse_step_results(returned: object) -> dict[str, Any]:
         name for name, v in results.items() if isinstance(v, int | float) or np.prod(getattr(v, "shape", 0)) == 1
     )
     return {"loss": loss.reshape(()), **{name: results[name] for name in scalar_names}}
-
-
-def convert_batch(batch: Any, device: torch.device, dtype: torch.dtype | None) -> Any:
-    """A batch on a device. Floating-point tensors get `dtype`, unless that is None."""
-    if isinstance(batch, Tensor):
-        return copy_batch_to(batch, device, dtype if batch.is_floating_point() else None)
-    if isinstance(batch, PackedSequence):
-        values: Any = batch
-        return values.to(device=device, dtype=dtype if batch.data.is_floating_point() else None)
-    if isinstance(batch, Mapping):
-        converted: Any = copy.copy(batch)
-        converted.update({name: convert_batch(value, device, dtype) for name, value in batch.items()})
-        return converted
-    if isinstance(batch, tuple | list):
-        parts = [convert_batch(part, device, dtype) for part in batch]
-        return getattr(batch, "_make", type(batch))(parts)
-    return batch.to(device) if hasattr(batch, "to") else batch

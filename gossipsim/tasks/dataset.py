@@ -31,7 +31,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import Dataset, TensorDataset
 
-from gossipsim.data.columns import Entries, OnDemand
+from gossipsim.data.columns import Entries, OnDemand, convert_batch
 from gossipsim.data.in_memory import Held
 from gossipsim.data.problem import ROLES, Problem
 from gossipsim.data.ratings import check_ratings
@@ -42,7 +42,7 @@ from gossipsim.spec.built import is_built_by_user, notes_state
 from gossipsim.spec.introspection.python_code import list_used_names
 from gossipsim.spec.objects.replicas import rebind_to_model
 from gossipsim.spec.signature import keeps_arguments
-from gossipsim.tasks.batches import Unpacking, convert_batch, parse_step_results
+from gossipsim.tasks.batches import Unpacking, parse_step_results
 from gossipsim.tasks.closed_form import ClosedForm, Criterion, identify_criterion
 from gossipsim.tasks.conventions import (
     Call,

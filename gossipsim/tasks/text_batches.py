@@ -13,9 +13,10 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.nn.utils.rnn import pad_sequence
 
+from gossipsim.data.columns import convert_batch
 from gossipsim.data.samples import READ_BATCH_SIZE, convert_value, iter_with_progress
 from gossipsim.data.sources import Collate, Source
-from gossipsim.tasks.batches import Unpacking, convert_batch
+from gossipsim.tasks.batches import Unpacking
 from gossipsim.tasks.chats import TEMPLATE_ENTRIES, encode_chat, find_turn_end, is_chat, warn_about_chats
 from gossipsim.tasks.model_loss import LABELS, shift_labels
 from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits
