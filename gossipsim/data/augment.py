@@ -179,10 +179,11 @@ class Augmentation:
             parts[:] = self(parts[0], parts[1], classes, generator)
         else:
             raise ValueError("augment mixes targets, so training_step must get a pair (inputs, targets) of tensors")
-        if not isinstance(parts[0], Tensor):  # no check before the run may call the user's function
+        inputs: object = next(iter(parts))
+        if not isinstance(inputs, Tensor):  # no check before the run may call the user's function
             problem = "it gets only the inputs, even with training_step, and must return them as one tensor"
             remedy = "change targets or make several views in training_step"
-            raise ConfigError([f"augment: {problem}, but has returned a {type(parts[0]).__name__}; {remedy}"])
+            raise ConfigError([f"augment: {problem}, but has returned a {type(inputs).__name__}; {remedy}"])
         if isinstance(batch, Tensor):
             return parts[0]
         return getattr(batch, "_make", type(batch))(parts)

@@ -90,7 +90,7 @@ class _Backlog:
             self._judges = []
         if waits and self._arriving:
             self._arriving[-1][0].synchronize()
-        while self._arriving and self._arriving[0][0].query():
+        while self._arriving and self._arriving[0][0].query():  # type: ignore[no-untyped-call]
             yield self._arriving.popleft()[1:]
 
 

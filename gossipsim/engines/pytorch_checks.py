@@ -172,7 +172,7 @@ def try_stacking(
 def try_fixed_blocks(context: EngineContext, batch_size: int) -> Refusal | None:
     """:func:`try_stacking` for the engine "blocks". Every process tries the same nodes, on the first samples."""
     ids = range(TRIAL_NODES)
-    shards = (torch.arange(TRIAL_NODES * batch_size) % len(context.train)).split(batch_size)
+    shards = (torch.arange(TRIAL_NODES * batch_size) % len(context.train)).chunk(TRIAL_NODES)
     with warnings.catch_warnings():
         # Without a batched form of an operator, `vmap` warns and loops over the nodes.
         warnings.filterwarnings("error", "There is a performance drop")

@@ -187,7 +187,7 @@ class OptimizerRows:
         models = self._models
         if models.engine.get_users_model() is None:
             model = models.config.initial_model(0, models.context.X.device)
-            parameters = list_trainable_parameters(model)
+            parameters: Sequence[Tensor] = list_trainable_parameters(model)
             for p in parameters:
                 p.detach().normal_()
             return models.config.optimizer(model)[0], parameters

@@ -24,7 +24,7 @@ class _Change(NamedTuple):
         gradients: Those of the step in this process; 0 for an evaluation.
     """
 
-    before: float | str | None
+    before: int | float | str | None
     after: float | str
     gradients: int
 

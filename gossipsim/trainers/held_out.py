@@ -46,8 +46,8 @@ def _find_repeated_models(
     """Those of `rows` whose model equals the one before it. It waits for a GPU at most twice."""
     first_entries = X[:, :1].tolist()  # they tell most rows apart
     candidates = set()
-    values = {}
-    previous_values = {}
+    values: dict[tuple[int, str], torch.Tensor] = {}
+    previous_values: dict[tuple[int, str], torch.Tensor] = {}
     for previous, k in itertools.pairwise(rows):
         may_be_equal = first_entries[k] == first_entries[previous] and attributes[k] == attributes[previous]
         if may_be_equal and buffers[k].keys() == buffers[previous].keys():

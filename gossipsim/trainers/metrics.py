@@ -245,7 +245,8 @@ class SetMetrics:
             return []
         joined = join_outputs(outputs, [part.stop - part.start for _, part in batches])
         targets = data.take_labels(slice(None))
-        read = self._model.attempt(partial(self._metrics, [(joined, targets)], is_whole=True), lambda: diverged)
+        measure = partial(self._metrics, [(joined, targets)], is_whole=True)
+        read: Callable[[], Any] = self._model.attempt(measure, lambda: diverged)
         return [read()]
 
     def _forward_part(self, data: Split, part: slice, chunk: int) -> Any:

@@ -50,7 +50,7 @@ class Stopwatch:
     def _close_laps(self, *, waits: bool) -> None:
         if waits and self._open_laps:
             self._lap_start.synchronize()
-        while self._open_laps and self._open_laps[0][1].query():
+        while self._open_laps and self._open_laps[0][1].query():  # type: ignore[no-untyped-call]
             start, end, accounts = self._open_laps.popleft()
             for account in accounts:
                 self._seconds[account] += start.elapsed_time(end) / 1000

@@ -37,6 +37,7 @@ def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
     config = facts.config
     algorithm = objects.algorithm
     order: Callable[..., Batches] = objects.data.order or Batches
+    task = objects.data.task
     may_trace = _may_trace(objects, facts)
     return NodeConfig(
         model=objects.models.build_model,
@@ -67,7 +68,7 @@ def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
         may_try_loss=facts.model.may_try_loss,
         may_trace=may_trace,
         has_other_code=may_trace and has_other_user_code(run),
-        watches_traces=may_trace and may_change_objectives(run, objects.data.task),
+        watches_traces=may_trace and isinstance(task, FunctionTask) and may_change_objectives(run, task),
         has_other_effects=has_other_effects(run),
         shared_traces=cached("traces", select_specs(run), dict, lambda _: BUDGET, keep=1),  # they may be large
         user_optimizer=has_user_code(run.optimizer),
