@@ -72,6 +72,7 @@ nav:
       - tutorials/oracle_cost.md
       - tutorials/asynchronous.md
       - tutorials/strategy.md
+      - tutorials/deep_learning.md
       - tutorials/ddp_to_gossip.md
   - Gallery:
       - gallery/index.md

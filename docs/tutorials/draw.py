@@ -40,7 +40,7 @@ SHELL_PAGES = ("ddp_to_gossip.md", "frank_wolfe.md", "paper.md", "experiments.md
 """The pages whose shell blocks are run. Those of other pages install gossipsim, or repeat Python."""
 PROGRESS = re.compile(
     r"\w+: \d+ runs?(, \d+ already finished)? -> |\d+ nodes? on \d+ process|(same for all runs|run|stage|layout): "
-    r"| *\d+/\d+ complete "
+    r"| *\d+/\d+ complete |running .*step \d+/\d+|training uses \d+ of \d+ cores"
 )
 """The lines on the progress of a call, which the pages leave out."""
 

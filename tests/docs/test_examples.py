@@ -49,6 +49,12 @@ SHORTER_STUDIES = {
     "tutorials/oracle_cost.md": {"40_000": "4_000", "seeds=range(5)": "seeds=range(2)", '"widen": 2': '"widen": 1'},
     "tutorials/asynchronous.md": {"(0.1, 0.3, 1, 3, 10, 30)": "(1, 3)", "seeds=range(3)": "seeds=range(2)"},
     "tutorials/strategy.md": {"steps=200": "steps=20", "seeds=range(3)": "seeds=range(2)"},
+    "tutorials/deep_learning.md": {
+        "epochs = 10": "epochs = 1",
+        "(0.05, 0.15, 0.45)": "(0.1,)",
+        ', "widen": 1': "",
+        "seeds=range(3)": "seeds=[0]",
+    },
 }
 """The replacements with which these pages run in CI. Before a release, they also run as they are."""
 
