@@ -193,13 +193,13 @@ class OptimizerRows:
             return models.config.optimizer(model)[0], parameters
 
         (users,) = models.engine.iter_optimizers([0])  # only the user's script can build another one
-        optimizer, parameters = copy.deepcopy((users.optimizer, list(users.parameters)))
+        optimizer, copies = copy.deepcopy((users.optimizer, list(users.parameters)))
         for holder in list_state_holders(optimizer):
             vars(holder).pop("step", None)  # it would run a round of the strategy
         clear_optimizer(optimizer)
-        for p in parameters:
-            p.detach().normal_()
-        return optimizer, parameters
+        for parameter in copies:
+            parameter.detach().normal_()
+        return optimizer, copies
 
 
 class _WatchedStates(defaultdict[Any, Any]):
