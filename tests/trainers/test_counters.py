@@ -130,6 +130,29 @@ class Meter:
 
 meter = Meter()
 
+class Scale:
+    def __init__(self):
+        self.sum = 2
+    def apply(self, x):
+        return x * self.sum
+
+class Ticker:
+    def __init__(self):
+        self.ticks = 0
+    def __call__(self):
+        self.ticks += 1
+        return self.ticks
+
+class Logger:
+    def __init__(self):
+        self.lines = 0
+        self.ticker = Ticker()
+    def step(self):
+        self.lines += 1
+        return self.lines
+
+scale, ticker, logger = Scale(), Ticker(), Logger()
+
 def tick(entries):
     entries["n"] += 1
 
@@ -163,6 +186,13 @@ COUNTERS = [
     "meter.add(1); x = x * meter.mean",
     "total += 1; x = x * total",
     "x = x * next(ticks)",
+    "x = x * ticker()",
+    "x = x * logger.step()",
+    "x = x * logger.ticker()",
+    "scale.sum += 1; x = scale.apply(x)",
+    "n += 1; out = dict(loss=x * n); return out",
+    "n += 1; out = {'loss': x, 'weight': n}; x = out['loss'] * out['weight']",
+    "n += 1; y = 1\nfor _ in range(2):\n    x = x * y\n    if n > 40: y = 2",
 ]
 
 ONLY_LOGS = [
@@ -175,6 +205,13 @@ ONLY_LOGS = [
     "n += 1; return {'loss': x, 'calls': n}",
     "tick(state); x = weigh(x, state) * state.get('beta')",
     "meter.add(1); print(meter.mean); x = x.sum()",
+    "meter.add(1); x = scale.apply(x)",
+    "n += 1\nif n % 10 == 0:\n    print(n)\n    return x",
+    "print(ticker())",
+    "print(logger.step(), logger.ticker())",
+    "n += 1; return dict(loss=x, calls=n)",
+    "n += 1; out = {'loss': x, 'calls': n}; return out",
+    "n += 1; y = x; x = 2 * y\nif n % 10 == 0:\n    y = y.cpu()\n    print(y)",
 ]
 
 NO_COUNTERS = [
@@ -182,6 +219,8 @@ NO_COUNTERS = [
     "n = int(x) + 1; x = x * n",
     "n = 0; n += int(x); x = x * n",
     "n += 1; assert n < 1000",
+    "n += 1\nwith torch.profiler.record_function(f'step {n}'): x = 2 * x",
+    "if n == 0: args.weight = torch.ones(1)\nn += 1; x = x * args.weight",
 ]
 
 

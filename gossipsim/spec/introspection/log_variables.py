@@ -6,7 +6,7 @@ The user's source decides where the value of a variable goes, through other vari
     somewhere      into other code, a lambda, or a function without source
     nowhere        only into logs and printed text, as in `average = 0.9 * average + 0.1 * loss`
 
-A condition counts as a part of all that depends on it. The order of statements does not count.
+A condition counts as a part of all that depends on it. Apart from that, the order of statements does not count.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ from tokenize import TokenError
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeGuard
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from gossipsim.spec.introspection.bytecode import walk_code
 from gossipsim.spec.introspection.references import find_reachable, read_closure, read_globals
+from gossipsim.utils.attributes import get_attributes
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.user_code import is_user_file, is_user_object
 
@@ -41,10 +42,16 @@ _LAYOUT_ATTRIBUTES = ("device", "dtype", "shape")  # they do not depend on the v
 
 
 class Variable(NamedTuple):
-    """A variable as the source spells it: `name`, or `.name` for an attribute, with the key of `stats["loss"]`."""
+    """A variable as the source spells it: `name`, or `.name` for an attribute, with the key of `stats["loss"]`.
+
+    Attributes:
+        owners: The classes whose objects may have this attribute; empty if they are unknown. A meter's `self.n` is
+            not the model's.
+    """
 
     name: str
     key: str | None = None
+    owners: frozenset[type] = frozenset()
 
     @property
     def is_local(self) -> bool:
@@ -53,6 +60,8 @@ class Variable(NamedTuple):
 
     def overlaps(self, other: Variable) -> bool:
         """Whether both are the same, or one is an entry of the other."""
+        if self.owners and other.owners and self.owners.isdisjoint(other.owners):
+            return False
         return self.name == other.name and (self.key == other.key or None in (self.key, other.key))
 
 
@@ -81,15 +90,21 @@ class VariableFlow:
         self._advanced: set[Variable] = set()  # those that are computed from their last value
         self._operands: dict[Variable, set[Variable]] = {}  # from which a local variable was last computed
         self._foreign: set[str] = set()  # attributes that a library may read, such as `dropout.p`
-        self._called: set[str] = set()
+        self._called: set[str] = set()  # by their prefixes, as below
         self._entered: set[str] = set()
+        self._with_metrics: set[str] = set()  # the prefixes of functions that put a "loss" into a dict
         self._definitions: dict[str, list[_Definition]] = defaultdict(list)
 
-        functions, keywords = find_user_functions(code)
+        objects = find_used_objects(code)
+        functions, keywords = _select_functions(objects)
+        heirs = _map_heirs(objects)
+        self._members = _map_members(objects)
         for index, function in enumerate(functions):
             if (tree := _parse_definition(function.__code__)) is not None:
                 local_names = _list_locals(function) - keywords
-                definition = _Definition(tree, f"{index}:", local_names, _list_own_names(function, tree))
+                own_names = _list_own_names(function, tree)
+                owners = frozenset(heirs.get(function.__code__.co_qualname.rpartition(".")[0], ()))
+                definition = _Definition(tree, f"{index}:", local_names, own_names, owners, function)
                 self._definitions[tree.name].append(definition)
                 continue
             for name in _list_names(function.__code__):
@@ -98,11 +113,19 @@ class VariableFlow:
         for definition in definitions:
             self._current = definition
             self._visit_definition()
-        roots = {getattr(root, "__name__", None) for root in code}
         for definition in definitions:
-            name = definition.tree.name
-            if name not in self._called or name in roots or name in ENTRY_METHODS:
-                self._destinations[definition.returned].add(_RESULT)
+            self._note_result(definition, code)
+
+    def _note_result(self, definition: _Definition, code: Sequence[object]) -> None:
+        """Notes where the value of a function goes if the source does not show the call."""
+        name = definition.tree.name
+        is_called = definition.prefix in self._called
+        if name in ("__call__", "step") and definition.owners and not definition.is_method_of(code):  # as of a meter
+            if not is_called:
+                self._destinations[definition.returned].add(UNTRACKED)
+        elif not is_called or name in ENTRY_METHODS or any(getattr(root, "__name__", None) == name for root in code):
+            has_metrics = definition.prefix in self._with_metrics and name != "forward"
+            self._destinations[_select_entry(definition.returned, "loss" if has_metrics else None)].add(_RESULT)
 
     def is_log(self, variable: Variable) -> bool:
         """Whether the source writes to a variable, and its value goes nowhere."""
@@ -141,7 +164,7 @@ class VariableFlow:
                 # A dict that is passed on, or is indexed by a variable, still has the value in the same entry.
                 is_whole = source.key is None and destination.key is None
                 if is_whole and (destination.name == variable.name or destination.is_local):
-                    destinations.add(Variable(destination.name, variable.key))
+                    destinations.add(destination._replace(key=variable.key))
                 else:
                     destinations.add(destination)
         return destinations
@@ -150,16 +173,13 @@ class VariableFlow:
         begun_anew: set[Variable] = set()  # such as a sum over the layers
         earlier = set(self._advanced)
         body = self._current.tree.body
-        returning = body[-1] if isinstance(body[-1], ast.Return) else ast.Return()
+        if not isinstance(body[-1], ast.Return):
+            body = [*body, ast.Return()]
         for index, statement in enumerate(body):
-            if isinstance(statement, ast.If) and _returns_early(statement, returning):
+            if isinstance(statement, ast.If) and _returns_early(statement, body[-1]):
                 # It decides only whether the rest runs, as in `if calls % 10: return loss` before a print.
-                skipped = {
-                    variable
-                    for node in body[index + 1 :]
-                    if node is not returning
-                    for variable in self._note_writes(node)
-                }
+                decided = [*statement.body[:-1], *body[index + 1 : -1]]
+                skipped = {variable for node in decided for variable in self._note_writes(node)}
                 self._visit(statement.test, skipped)
                 for inner in statement.body:
                     self._visit(inner, set())
@@ -169,17 +189,33 @@ class VariableFlow:
                 begun_anew |= self._spell_targets(statement.targets) - self._advanced
         self._advanced -= begun_anew - earlier
 
+    def _visit_statement(self, statement: ast.stmt) -> None:
+        written = self._note_writes(statement)
+        children = list(ast.iter_child_nodes(statement))
+        match statement:
+            case ast.Return(value=value) | ast.Assign(value=value) if "loss" in (entries := _read_entries(value)):
+                self._with_metrics.add(self._current.prefix)  # the other results of a step are metrics
+                for key, entry in entries.items():
+                    self._visit(entry, {_select_entry(variable, key) for variable in written})
+                return
+            case ast.If(test=test):
+                self._visit(test, self._find_decided(statement, written))
+                children.remove(test)
+            case ast.With(items=items, body=body):  # such as a timer, or a profiler's label
+                for item in items:
+                    targets = self._spell_targets([item.optional_vars] if item.optional_vars else [])
+                    self._visit(item.context_expr, targets | {UNTRACKED} if written else targets)
+                children = [*body]
+        for child in children:
+            self._visit(child, written)
+
     def _visit(self, node: ast.AST, destinations: set[Variable]) -> None:
         if isinstance(node, ast.stmt):
-            destinations = self._note_writes(node)
+            self._visit_statement(node)
+            return
         children = list(ast.iter_child_nodes(node))
         match node:
             case ast.Attribute(attr=name, value=ast.Name()) if name in _LAYOUT_ATTRIBUTES:
-                return
-            case ast.Return(value=ast.Dict(keys=keys, values=values)) if "loss" in map(_read_key, keys):
-                for key, value in zip(keys, values, strict=True):  # the other results of a step are metrics
-                    is_metric = _read_key(key) not in ("loss", None)
-                    self._visit(value, set() if is_metric else destinations)
                 return
             case ast.Call(func=ast.Attribute(attr="get", value=holder), args=[key, *rest]) if _read_key(key):
                 children = [ast.Subscript(holder, key, ast.Load()), *rest]
@@ -199,13 +235,26 @@ class VariableFlow:
         for child in children:
             self._visit(child, destinations)
 
+    def _find_decided(self, statement: ast.If, written: set[Variable]) -> set[Variable]:
+        """The variables whose values a condition decides, among those that its branches write to."""
+        # A print often reuses the names of the step, as in `if n % 10 == 0: out = out.cpu(); print(out)`.
+        read_later = self._current.list_read_after(statement)
+        decided = {variable for variable in written if not variable.is_local or variable.name in read_later}
+        match statement:
+            case ast.If(test=ast.Compare(left, [ast.Eq()], [ast.Constant(0 | 1)]), orelse=[]):
+                # `if self.calls == 0` prepares something, and is no schedule. A local variable may be `n % 10`.
+                variable = self._spell(left)
+                if decided and variable != UNTRACKED and not variable.is_local:
+                    return {UNTRACKED}
+        return decided
+
     def _visit_call(self, call: ast.Call, destinations: set[Variable]) -> list[ast.AST]:
         """Follows the arguments into the user's functions. Returns the parts that go to `destinations` directly."""
         # A method is no variable, though it may have the name of one, as `sum` does.
         direct: list[ast.AST] = [call.func.value if isinstance(call.func, ast.Attribute) else call.func]
         definitions = self._find_callees(call)
         for definition in definitions:
-            self._called.add(definition.tree.name)
+            self._called.add(definition.prefix)
             self._destinations[definition.returned] |= destinations
             for argument, parameter in definition.bind(call):
                 self._visit(argument, {parameter})
@@ -217,11 +266,15 @@ class VariableFlow:
     def _note_property(self, name: str, destinations: set[Variable]) -> None:
         for definition in self._definitions.get(name, []):
             if definition.tree.decorator_list:
-                self._called.add(name)
+                self._called.add(definition.prefix)
                 self._destinations[definition.returned] |= destinations
 
     def _find_callees(self, call: ast.Call) -> list[_Definition]:
-        return self._definitions.get(_read_called_name(call), [])
+        """The user's functions with the called name, and `__call__` of the objects with that name."""
+        name = _read_called_name(call)
+        classes = {type(self._current.look_up(name))} if isinstance(call.func, ast.Name) else self._members[name]
+        methods = [method for method in self._definitions.get("__call__", []) if method.owners & classes]
+        return [*methods, *self._definitions.get(name, [])]
 
     def _note_writes(self, statement: ast.stmt) -> set[Variable]:
         """The variables that a statement writes to; UNTRACKED if it may do anything else."""
@@ -315,11 +368,13 @@ class VariableFlow:
             case ast.Name(id=name):
                 return self._current.spell(name)
             case ast.Subscript(value=holder, slice=key) if _read_key(key) and not _is_computed(holder):
-                return Variable(self._spell(holder).name, _read_key(key))
+                return self._spell(holder)._replace(key=_read_key(key))
             case ast.Subscript(value=holder) | ast.Attribute(value=holder, attr="data"):
                 return self._spell(holder)
             case ast.Call(func=ast.Attribute(value=holder, attr=method)) if method.endswith("_") or method == "detach":
                 return self._spell(holder)
+            case ast.Attribute(value=ast.Name(id=holder_name), attr=name) if holder_name in self._current.own_names:
+                return Variable(f".{name}", owners=self._current.owners)
             case ast.Attribute(attr=name):
                 return Variable(f".{name}")
         return UNTRACKED
@@ -332,6 +387,8 @@ class _Definition(NamedTuple):
     prefix: str
     locals: set[str]
     own_names: Sequence[str]  # `self` or `cls` in a method
+    owners: frozenset[type]  # the classes that have the method
+    function: FunctionType
 
     @property
     def returned(self) -> Variable:
@@ -340,10 +397,33 @@ class _Definition(NamedTuple):
     def spell(self, name: str) -> Variable:
         return Variable(f"{self.prefix}{name}" if name in self.locals else name)
 
+    def is_method_of(self, code: Sequence[object]) -> bool:
+        """Whether it belongs to a module, or to an object or a class that the user has passed."""
+        parts = [root.func if isinstance(root, partial) else getattr(root, "__self__", root) for root in code]
+        passed = {part if isinstance(part, type) else type(part) for part in parts}
+        return any(owner in passed or issubclass(owner, nn.Module) for owner in self.owners)
+
+    def look_up(self, name: str) -> object:
+        """The value of a variable outside of the function, or None."""
+        if name in self.locals:
+            return None
+        return read_closure(self.function).get(name, self.function.__globals__.get(name))
+
+    def list_read_after(self, statement: ast.stmt) -> set[str]:
+        """The names of the variables that may be read once a statement has ended, and that of the result."""
+        later: list[ast.AST] = []
+        for node in ast.walk(self.tree):
+            is_deferred = isinstance(node, ast.FunctionDef | ast.Lambda | ast.GeneratorExp) and node is not self.tree
+            if is_deferred or (isinstance(node, ast.For | ast.While) and statement in ast.walk(node)):
+                later += ast.walk(node)
+            elif isinstance(node, ast.Name) and node.lineno > (statement.end_lineno or 0):
+                later.append(node)
+        return {self.returned.name, *(self.spell(node.id).name for node in later if isinstance(node, ast.Name))}
+
     def bind(self, call: ast.Call) -> Iterator[tuple[ast.expr, Variable]]:
         """The arguments of a call, each with the parameter that gets it."""
         positional = [parameter.arg for parameter in (*self.tree.args.posonlyargs, *self.tree.args.args)]
-        if isinstance(call.func, ast.Attribute) and self.own_names:
+        if self.own_names and (isinstance(call.func, ast.Attribute) or self.tree.name == "__call__"):
             del positional[0]
         names = {*positional, *(parameter.arg for parameter in self.tree.args.kwonlyargs)}
         rest, further = self.tree.args.vararg, self.tree.args.kwarg
@@ -373,9 +453,45 @@ def _list_own_names(function: FunctionType, tree: ast.FunctionDef) -> Sequence[s
     return [parameter.arg for parameter in (*tree.args.posonlyargs, *tree.args.args)][:1]
 
 
-def _returns_early(statement: ast.If, last: ast.Return) -> bool:
-    """Whether a condition does nothing but return the same expression as the last statement of its function."""
-    return not statement.orelse and [ast.dump(node) for node in statement.body] == [ast.dump(last)]
+def _map_heirs(objects: Sequence[object]) -> dict[str, set[type]]:
+    """The qualified name of each class of the user, with the classes among the objects that have its methods."""
+    heirs = defaultdict(set)
+    for space in _find_namespaces([*objects, *map(type, objects)]):
+        if isinstance(space, type):
+            for base in space.__mro__:
+                heirs[base.__qualname__].add(space)
+    return heirs
+
+
+def _map_members(objects: Sequence[object]) -> defaultdict[str, set[type]]:
+    """The name of each attribute of the user's objects, with the classes of its values."""
+    members = defaultdict(set)
+    for value in objects:
+        if is_user_object(type(value)):
+            for name, member in get_attributes(value).items():
+                members[name].add(type(member))
+    return members
+
+
+def _read_entries(node: ast.expr | None) -> dict[str | None, ast.expr]:
+    """The values of `{"loss": loss}` or `dict(loss=loss)`. Those with unknown keys are together under None."""
+    match node:
+        case ast.Dict(keys=keys, values=values):
+            pairs = list(zip(map(_read_key, keys), values, strict=True))
+        case ast.Call(func=ast.Name(id="dict"), args=[], keywords=keywords):
+            pairs = [(keyword.arg, keyword.value) for keyword in keywords]
+        case _:
+            return {}
+    return dict(pairs) | {None: ast.Tuple([value for key, value in pairs if key is None])}
+
+
+def _select_entry(variable: Variable, key: str | None) -> Variable:
+    return variable._replace(key=key) if variable.is_local and variable.key is None else variable
+
+
+def _returns_early(statement: ast.If, last: ast.stmt) -> bool:
+    """Whether a condition ends by returning the same expression as the last statement of its function."""
+    return not statement.orelse and ast.dump(statement.body[-1]) == ast.dump(last)
 
 
 def _may_be_same(variable: Variable, other: Variable) -> bool:
@@ -398,7 +514,10 @@ def _read_called_name(call: ast.Call) -> str:
 
 def find_user_functions(code: Sequence[object]) -> tuple[list[FunctionType], set[str]]:
     """The user's functions that some code may call, and the names of the arguments that partials bind."""
-    objects = find_used_objects(code)
+    return _select_functions(find_used_objects(code))
+
+
+def _select_functions(objects: Sequence[object]) -> tuple[list[FunctionType], set[str]]:
     partials = [value for value in objects if isinstance(value, partial)]
     return list(filter(is_user_function, objects)), {name for value in partials for name in value.keywords}
 

@@ -235,7 +235,7 @@ class SharedNumbers:
         for loss in self._losses:
             for name, value in get_attributes(loss).items():
                 if not isinstance(loss, nn.Module) or name not in _OF_EVERY_MODULE:
-                    waiting.append((Number(name, Variable(f".{name}"), False), value, 0))
+                    waiting.append((Number(name, _spell_attribute(loss, name), False), value, 0))
         for function in self._functions:
             for name, value in _list_variables(function):
                 waiting.append((Number(name, Variable(name), False), value, 0))
@@ -248,6 +248,11 @@ class SharedNumbers:
             elif depth < MAX_DEPTH:
                 waiting.extend((*entry, depth + 1) for entry in _list_entries(number, value))
         return numbers
+
+
+def _spell_attribute(holder: object, name: str) -> Variable:
+    owners = [] if isinstance(holder, type) else [type(holder)]  # all subclasses see the attribute of a class
+    return Variable(f".{name}", owners=frozenset(owners))
 
 
 def _read_number(value: Any) -> float | str | None:
@@ -269,11 +274,11 @@ def _list_entries(holder: Number, value: Any) -> Iterator[tuple[Number, object]]
         # Other keys are often the nodes' models, each with a count of its own.
         entries = enumerate(value) if isinstance(value, list) else [(k, v) for k, v in value.items() if type(k) is str]
         for key, entry in entries:
-            variable = Variable(holder.variable.name, holder.variable.key or str(key))
+            variable = holder.variable._replace(key=holder.variable.key or str(key))
             yield Number(f"{holder.name}[{key!r}]", variable, True), entry
     is_namespace = isinstance(value, SimpleNamespace | Namespace)
     is_own = is_user_object(value if isinstance(value, type | ModuleType | FunctionType) else type(value))
     if (is_namespace or is_own) and not isinstance(value, nn.Module):
         for name, member in get_attributes(value).items():
             if not name.startswith("__"):
-                yield Number(f"{holder.name}.{name}", Variable(f".{name}"), True), member
+                yield Number(f"{holder.name}.{name}", _spell_attribute(value, name), True), member
