@@ -36,7 +36,12 @@ def has_open_quote(text: str) -> bool:
 
 
 def refuse_stray_quotes(
-    path: str, lines: Sequence[str], rows: Iterable[tuple[Row, int]], width: int, split: Callable[[str], Row]
+    path: str,
+    lines: Sequence[str],
+    rows: Iterable[tuple[Row, int]],
+    width: int,
+    delimiter: str | None,
+    split: Callable[[str], Row],
 ) -> None:
     """Raises FileError if the lines that quotes have joined are regular rows of the table by themselves.
 
@@ -51,6 +56,9 @@ def refuse_stray_quotes(
     joined: list[Row] = []
     single: list[Row] = []
     protects_delimiters = False
+    quoted_delimiters = 0
+    punctuation = 0  # those of them that look like the commas of a sentence
+    rows_have_punctuation = False
     start = 0
     for row, end in rows:
         parts = [split(line) for line in lines[start:end] if line.strip()]
@@ -59,11 +67,17 @@ def refuse_stray_quotes(
                 return
             first_line = first_line or start + 1
             joined += parts[1:] if start == 0 else parts  # the file may begin with the names of the columns
+            quoted_delimiters += (len(parts) - 1) * (width - 1)
+            punctuation += _count_punctuation(lines[start:end], delimiter)
         elif parts and len(row) == width:
             single.append(row)
             protects_delimiters = protects_delimiters or len(parts[0]) != width
+            if len(parts[0]) == width and _count_punctuation(lines[start:end], delimiter):
+                rows_have_punctuation = True
         start = end
     if first_line is None:
+        return
+    if 2 * punctuation > quoted_delimiters and not rows_have_punctuation:
         return
 
     # The lines of a real text can have the right number of commas by chance, but hardly numbers in the right places.
@@ -77,6 +91,13 @@ def refuse_stray_quotes(
         "remove the quote, or put its cell in double quotes and double the quotes in it; if this is one text with "
         "line breaks, save the table as Parquet"
     )
+
+
+def _count_punctuation(lines: Sequence[str], delimiter: str | None) -> int:
+    """The delimiters that a blank or the end of a line follows, as in "Dear Sir," or "yes, please"."""
+    if delimiter not in (",", ";"):
+        return 0
+    return sum(line.count(f"{delimiter} ") + line.rstrip("\r\n").endswith(delimiter) for line in lines)
 
 
 def _has_numbers(cells: Sequence[str]) -> bool:

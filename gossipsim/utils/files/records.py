@@ -135,7 +135,7 @@ def _check_quotes(path: str, text: str, delimiter: str) -> None:
     reader = csv.reader(lines, delimiter=delimiter)
     rows = [(row, reader.line_num) for row in reader]
     width = next((len(row) for row, _ in reversed(rows) if any(row)), 0)
-    refuse_stray_quotes(path, lines, rows, width, lambda line: line.split(delimiter))
+    refuse_stray_quotes(path, lines, rows, width, delimiter, lambda line: line.split(delimiter))
 
 
 def _parse_rows(path: str, text: str, delimiter: str, *, quoted: bool) -> list[Record]:

@@ -182,7 +182,8 @@ class Lines:
             return next(_split_rows([line.replace('"', "")], self.delimiter))[0]
 
         with allow_long_cells(self.text):
-            refuse_stray_quotes(self.path, lines, _split_rows(lines, self.delimiter), self.width, split_without_quotes)
+            rows = _split_rows(lines, self.delimiter)
+            refuse_stray_quotes(self.path, lines, rows, self.width, self.delimiter, split_without_quotes)
 
     def rows(self, start: int = 0) -> Iterator[tuple[list[str], int]]:
         """The rows after line `start`, each with the number of its last line; without comments and empty rows."""

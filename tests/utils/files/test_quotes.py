@@ -46,3 +46,19 @@ def test_texts_with_line_breaks_load(count, text, tmp_path):
         rows = [(text if k == 7 else f"item{k % 7}", k % 11 / 4, k % 2) for k in range(20)]
         csv.writer(file).writerows([("title", "price", "sold"), *rows])
     assert count(tmp_path / "items.csv") == 20
+
+
+@pytest.mark.parametrize(
+    "row",
+    [("Dear Sir,\nthank you", 1), ("Hi John, see this\nthanks", "ham"), ("add", 'x = 1\nprint(x, "a")')],
+)
+def test_commas_of_sentences_are_no_delimiters(row, tmp_path):
+    """Each line has one comma, like a row of the table."""
+    with (tmp_path / "texts.csv").open("w", newline="") as file:
+        csv.writer(file).writerows([("text", "label"), row, ("bad", 0)])
+    assert count_records(tmp_path / "texts.csv") == 2
+
+
+def test_stray_quotes_are_found_if_blanks_follow_all_delimiters(tmp_path):
+    with pytest.raises(ValueError, match="a quote on this line"):
+        count_records(write_without_quoting(tmp_path / "items.csv", ", ", {22: '"Best of', 23: 'monitor 24"'}))
