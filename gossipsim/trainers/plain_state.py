@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import IntFlag, auto
 from typing import Any, NamedTuple
@@ -67,6 +67,8 @@ class Fact(IntFlag):
     READ_IN_STEP = auto()
     READ_IN_EVALUATION = auto()
     WRITTEN_IN_EVALUATION = auto()
+
+    SIZE = auto()  # it holds a length of a tensor beside it, as the key of a cache does
 
 
 def is_state(facts: Fact) -> bool:
@@ -269,11 +271,23 @@ class PlainStateWatch:
             return []
         return [p for p, facts in self._facts.items() if Fact.TENSOR in facts and Fact.FOLLOWED_IN_STEP not in facts]
 
-    def _list_state(self) -> set[Place]:
-        """The attributes that are known to be state. A number beside a cache describes it, and stays with it."""
+    def _list_state(self, carried: Collection[Place] = ()) -> set[Place]:
+        """The attributes that are known to be state. A number that describes a cache goes only where the cache goes.
+
+        Args:
+            carried: The tensors that are carried although they may be no state.
+        """
         state = {place for place, facts in self._facts.items() if is_state(facts)}
-        caches = {place[:-1] for place, facts in self._facts.items() if _is_cache(facts) and len(place) > 2}
-        return {place for place in state if Fact.TENSOR in self._facts[place] or place[:-1] not in caches}
+        left = {place: facts for place, facts in self._facts.items() if place not in state and place not in carried}
+        caches = {place[:-1] for place, facts in left.items() if _is_cache(facts) and len(place) > 2}
+        resized = {place[:-1] for place, facts in left.items() if Fact.TENSOR | Fact.RESIZED in facts}
+        keys = set()
+        for place in state:
+            facts = self._facts[place]
+            is_size = Fact.SIZE in facts and Fact.ACCUMULATES not in facts
+            if Fact.TENSOR not in facts and (place[:-1] in caches or (is_size and place[:-1] in resized)):
+                keys.add(place)
+        return state - keys
 
     def _refuse_under_privacy(self) -> None:
         if not self._is_private:
@@ -282,7 +296,9 @@ class PlainStateWatch:
             raise ValueError(format_state_error(sorted(map(format_place, state))))
 
     def _tell_models(self) -> None:
-        attributes = self._carried if self._is_private else self._carried | self._list_state()
+        attributes = self._carried | self._list_state(self._carried)
+        if self._is_private:
+            attributes -= self._list_state() - self._carried
         carry_attributes(self._template, attributes)
         for model in self._before:
             carry_attributes(model, attributes, is_provisional=self._first_steps > 0)
@@ -305,6 +321,8 @@ class PlainStateWatch:
                     continue
                 changed.add((id(model), place))
                 self._note_change(place, leaves)
+                if _holds_size(place, attributes):
+                    self._facts[place] |= Fact.SIZE
                 if Fact.EVOLVES not in self._facts[place]:
                     evaluated = evaluated or _group_leaves(self._template)
                     has_same_form = earlier is not None and earlier.form == readings[place].form
@@ -355,6 +373,17 @@ class PlainStateWatch:
 
 def _is_cache(facts: Fact) -> bool:
     return Fact.RESIZED in facts and not facts & (Fact.EVOLVES | Fact.LOG) and not is_state(facts)
+
+
+def _holds_size(place: Place, attributes: Mapping[Place, Sequence[Leaf]]) -> bool:
+    """Whether an attribute holds a length of a tensor in the same holder."""
+    integers = {leaf.value for leaf in attributes[place] if type(leaf.value) is int}
+    if attributes[place][0].place == place:  # a single 0 or 1 is more likely a flag
+        integers -= {0, 1}
+    if not integers:
+        return False
+    beside = [leaf.value for other, leaves in attributes.items() if other[:-1] == place[:-1] for leaf in leaves]
+    return any(isinstance(value, Tensor) and not integers.isdisjoint(value.shape) for value in beside)
 
 
 def _group_leaves(model: nn.Module) -> dict[Place, list[Leaf]]:

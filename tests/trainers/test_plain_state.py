@@ -317,3 +317,27 @@ def test_other_tensors_train_as_in_a_plain_loop(build, capsys):
     assert "outside-state" not in "".join(capsys.readouterr())
     with np.load(run.directory / "parameters.npz") as stored:
         assert not [name for name in stored if "state:" in name]
+
+
+def cache_in_dict(model, x):
+    if model.kept["length"] != len(x):
+        model.kept["length"] = len(x)
+        model.kept["ones"] = torch.ones(len(x), 1)
+    return x + model.kept["ones"]
+
+
+def cache_by_shape(model, x):
+    if model.kept != x.shape:
+        model.kept = x.shape
+        model.ones = torch.ones(len(x), 1)
+    return x + model.ones
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", [(cache_in_dict, {"length": 0}), (cache_by_shape, None)])
+def test_key_of_a_cache_stays_with_the_cache(state):
+    (run,) = gs.train(Net(*state), (X, Y), **OPTIONS | {"nodes": 2, "batch_size": 4}).runs
+    plain = Net(*state)
+    plain.load_state_dict(run.model().state_dict())
+    assert run.last["train_loss"] == pytest.approx(cross_entropy(plain(X), Y).item())
+    assert torch.equal(run.model()(X[:4]), plain(X[:4]))
