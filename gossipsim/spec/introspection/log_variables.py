@@ -104,7 +104,8 @@ class VariableFlow:
                 local_names = _list_locals(function) - keywords
                 own_names = _list_own_names(function, tree)
                 owners = frozenset(heirs.get(function.__code__.co_qualname.rpartition(".")[0], ()))
-                definition = _Definition(tree, f"{index}:", local_names, own_names, owners, function)
+                outer = read_globals(function) | read_closure(function)
+                definition = _Definition(tree, f"{index}:", local_names, own_names, owners, outer)
                 self._definitions[tree.name].append(definition)
                 continue
             for name in _list_names(function.__code__):
@@ -272,7 +273,7 @@ class VariableFlow:
     def _find_callees(self, call: ast.Call) -> list[_Definition]:
         """The user's functions with the called name, and `__call__` of the objects with that name."""
         name = _read_called_name(call)
-        classes = {type(self._current.look_up(name))} if isinstance(call.func, ast.Name) else self._members[name]
+        classes = {type(self._current.outer.get(name))} if isinstance(call.func, ast.Name) else self._members[name]
         methods = [method for method in self._definitions.get("__call__", []) if method.owners & classes]
         return [*methods, *self._definitions.get(name, [])]
 
@@ -388,7 +389,7 @@ class _Definition(NamedTuple):
     locals: set[str]
     own_names: Sequence[str]  # `self` or `cls` in a method
     owners: frozenset[type]  # the classes that have the method
-    function: FunctionType
+    outer: dict[str, object]  # the global and enclosing variables that it reads
 
     @property
     def returned(self) -> Variable:
@@ -402,12 +403,6 @@ class _Definition(NamedTuple):
         parts = [root.func if isinstance(root, partial) else getattr(root, "__self__", root) for root in code]
         passed = {part if isinstance(part, type) else type(part) for part in parts}
         return any(owner in passed or issubclass(owner, nn.Module) for owner in self.owners)
-
-    def look_up(self, name: str) -> object:
-        """The value of a variable outside of the function, or None."""
-        if name in self.locals:
-            return None
-        return read_closure(self.function).get(name, self.function.__globals__.get(name))
 
     def list_read_after(self, statement: ast.stmt) -> set[str]:
         """The names of the variables that may be read once a statement has ended, and that of the result."""
