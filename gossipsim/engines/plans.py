@@ -41,11 +41,12 @@ from gossipsim.engines.stacked.engine import (
     BLOCK_BYTES,
     StackedEngine,
     get_block_bytes,
+    measure_node_bytes,
     plan_blocks,
     predict_batch_sizes,
     split_into_blocks,
 )
-from gossipsim.engines.stacked.fixed_blocks import FixedBlockEngine, measure_node_bytes
+from gossipsim.engines.stacked.fixed_blocks import FixedBlockEngine
 from gossipsim.engines.task_edits import find_edited_loss
 from gossipsim.spec.introspection.python_code import read_code
 from gossipsim.tasks.dataset import DatasetTask

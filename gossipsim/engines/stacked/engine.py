@@ -639,10 +639,15 @@ def predict_batch_sizes(context: EngineContext, steps: int = 1000) -> NDArray[np
 
 def plan_blocks(context: EngineContext) -> Iterator[range]:
     """Divides the hosted nodes into blocks of at most :func:`get_block_bytes`, with equal batch sizes in each."""
-    model = context.config.initial_model(0, context.X.device).eval()
-    inputs = context.train.take_inputs(slice(int(predict_batch_sizes(context).max(initial=1))))
-    node_bytes = context.layout.d * context.X.element_size() + ACTIVATION_COPIES * _measure_layer_bytes(model, inputs)
+    node_bytes = measure_node_bytes(context, int(predict_batch_sizes(context).max(initial=1)))
     return split_into_blocks(context.batches.sizes, get_block_bytes(context.X.device) // max(node_bytes, 1))
+
+
+def measure_node_bytes(context: EngineContext, batch_size: int) -> int:
+    """The approximate memory of one node's step."""
+    model = context.config.initial_model(0, context.X.device).eval()
+    inputs = context.train.take_inputs(slice(batch_size))
+    return context.layout.d * context.X.element_size() + ACTIVATION_COPIES * _measure_layer_bytes(model, inputs)
 
 
 @torch.no_grad()

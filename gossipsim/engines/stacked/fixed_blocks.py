@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from gossipsim.engines.base import EngineContext
-from gossipsim.engines.stacked.engine import ACTIVATION_COPIES, Batch, Block, StackedEngine, _measure_layer_bytes
+from gossipsim.engines.stacked.engine import Batch, Block, StackedEngine
 from gossipsim.engines.stacked.tensor import NodeStreamContext
 
 
@@ -70,10 +70,3 @@ def _fill_block(values: Tensor, before: int, after: int) -> Tensor:
     filler = values.detach()[:1]
     shape = values.shape[1:]
     return torch.cat([filler.expand(before, *shape), values, filler.expand(after, *shape)]).contiguous()
-
-
-def measure_node_bytes(context: EngineContext, batch_size: int) -> int:
-    """The approximate memory of one node's step."""
-    model = context.config.initial_model(0, context.X.device).eval()
-    inputs = context.train.take_inputs(slice(batch_size))
-    return context.layout.d * context.X.element_size() + ACTIVATION_COPIES * _measure_layer_bytes(model, inputs)
