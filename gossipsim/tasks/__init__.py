@@ -5,6 +5,7 @@ The interface
     reductions         how the loss of a set follows from its parts
     purity             whether a check may call the loss
     metrics            metric objects
+    gpu_metrics        the built-in metrics, without waiting for a GPU
     stacked_metrics    the metrics of several models at once
     outputs            logits and shapes for losses
 

@@ -49,5 +49,6 @@ Imports
 
 PyTorch
     functional      calls a model with other values of its parameters
+    readback        results of a GPU that the host needs later
     torch_private   its private APIs
 """

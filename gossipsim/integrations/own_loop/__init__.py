@@ -9,6 +9,7 @@ The user's loop
     steps           the hooks in the optimizers
     optimizers      several optimizers as one, without the wrappers of frameworks
     parameters      the user's parameters as a row
+    held_mean       the time in which the model has the mean of all nodes
     untrained       the state that is not trained
     copying         copies models and optimizers between ranks
     records         the files that `log` writes
