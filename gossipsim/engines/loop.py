@@ -118,7 +118,7 @@ class LoopEngine(Engine):
         self._watches_step = any(map(has_unknown_step, watched))
         self._may_need_closure = any(map(may_hide_closure, watched))  # until the first step
         self._master_weights = MasterWeightsCheck(mixes_state=context.config.every_state)
-        self._master_weights.is_settled = not self._watches_step
+        self._master_weights.is_settled = context.config.has_one_node or not self._watches_step
 
     def _build_node(self, k: int, node_id: int) -> Node:
         """The k-th hosted node, with its initial parameters in row k."""

@@ -118,8 +118,7 @@ class _Sources(DispatchMode):
         keywords = keywords or {}
         if not is_operator(operator) or operator.is_view:
             return operator(*args, **keywords)
-        inputs = _list_tensors(_select_inputs(operator.overloadpacket.__name__, args, keywords))
-        sources = set[Source]().union(*map(self.find, inputs))
+        sources = self._find_all(self._select_inputs(operator.overloadpacket.__name__, args, keywords))
         result = operator(*args, **keywords)
         written = list_written_tensors(operator, args, keywords)
         for tensor in written or _list_tensors(result):
@@ -132,20 +131,27 @@ class _Sources(DispatchMode):
                 self._by_storage[storage] = sources
         return result
 
+    def _find_all(self, value: object) -> set[Source]:
+        return set[Source]().union(*map(self.find, _list_tensors(value)))
 
-def _select_inputs(name: str, args: Sequence[Any], keywords: Mapping[str, Any]) -> object:
-    """The arguments of an operator whose values reach its result."""
-    name = name.removeprefix("_foreach_").rstrip("_")
-    if name == "copy":
-        return args[1]
-    if name.endswith("_like") or (name == "mul" and _is_decay(args[1])):
-        return ()
-    if name in ("add", "sub") and _is_decay(keywords.get("alpha")):
-        return args[0]
-    return args, [value for key, value in keywords.items() if key != "out"]
+    def _select_inputs(self, name: str, args: Sequence[Any], keywords: Mapping[str, Any]) -> object:
+        """The arguments of an operator whose values reach its result."""
+        name = name.removeprefix("_foreach_").rstrip("_")
+        if name == "copy":
+            return args[1]
+        if name.endswith("_like"):
+            return ()
+        # A small factor is no decay if it moves the state towards the parameters, as in Lookahead.
+        if name == "mul" and _is_small(args[1]) and "state" not in self._find_all(args[0]):
+            return ()
+        if name in ("add", "sub") and _is_small(alpha := keywords.get("alpha", 1)):
+            adds_to_state = (alpha > 0) == (name == "add") and "state" in self._find_all(args[0])
+            if not adds_to_state:
+                return args[0]
+        return args, [value for key, value in keywords.items() if key != "out"]
 
 
-def _is_decay(factor: object) -> bool:
+def _is_small(factor: object) -> bool:
     return isinstance(factor, int | float) and abs(factor) <= _MAX_DECAY
 
 

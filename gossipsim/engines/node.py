@@ -136,6 +136,7 @@ class NodeConfig:
         shared_traces: The traces of these functions that earlier runs of the call have recorded.
         user_optimizer: Whether the optimizer may run the user's code, such as an oracle.
         watches_optimizer: Whether the first step of the user's optimizer is watched, and gets a closure if it fails.
+        has_one_node: Whether the run has a single node, which exchanges nothing.
         closure_conflict: The error if that step turns out to need a closure; None if the run supports one.
     """
 
@@ -174,6 +175,7 @@ class NodeConfig:
     shared_traces: dict[Any, Any] = field(default_factory=dict, compare=False)
     user_optimizer: bool = True
     watches_optimizer: bool = False
+    has_one_node: bool = False
     closure_conflict: str | None = None
 
     @property

@@ -73,6 +73,7 @@ def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
         shared_traces=cached("traces", select_specs(run), dict, lambda _: BUDGET, keep=1),  # they may be large
         user_optimizer=has_user_code(run.optimizer),
         watches_optimizer=True,
+        has_one_node=algorithm.nodes == 1,
         closure_conflict=_find_closure_conflict(objects, facts),
     )
 
