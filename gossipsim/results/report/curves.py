@@ -67,7 +67,8 @@ def _counts_steps(run: Run) -> bool:
     """Whether the user gave steps, and each passes over whole shards, as with full gradients."""
     if get_nested(run.spec, "trainer.params.steps") is None:
         return False
-    has_batches = get_nested(run.spec, "trainer.params.batch_size") is not None
+    params = get_nested(run.spec, "trainer.params")
+    has_batches = "batch_size" not in params or params["batch_size"] is not None
     if not has_batches or get_nested(run.spec, "strategy.params.local_epochs") is not None:
         return True
     return all(record.get("epoch") == record["step"] for record in run.history)
