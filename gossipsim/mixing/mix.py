@@ -791,6 +791,9 @@ def _run_together(
 
 def _get_rows(X: torch.Tensor | Compressed) -> torch.Tensor:
     """The rows of a message, as their receivers see them."""
+    given: object = X
+    if isinstance(given, list):  # as from `nodes.forward`
+        raise TypeError("a message must be a matrix, got a list; use torch.stack(outputs).flatten(1)")
     return X.rows if isinstance(X, Compressed) else X
 
 

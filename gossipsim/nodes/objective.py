@@ -98,7 +98,8 @@ class ObjectiveOracles:
                 given = f"has {len(argument)} entries" if is_list else f"is a {type(argument).__name__}"
                 raise ValueError(
                     f"{operation}: each of args must be a matrix or a list with one entry per hosted node, here "
-                    f"{len(context.ids)}, but args[{index}] {given}; bind a common value with functools.partial"
+                    f"{len(context.ids)}, but args[{index}] {given}; write args=(values,) for a single one, and bind "
+                    "a common value with functools.partial"
                 )
 
     def choose_samples(self, query: Query, positions: Tensor) -> Query:
