@@ -23,6 +23,7 @@ Four members do the bookkeeping. A strategy never needs them:
 from __future__ import annotations
 
 import copy
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -896,7 +897,7 @@ class Nodes:
         self._ledger.arrivals = arrivals
 
     def report_clients_to(self, server: Server) -> None:
-        self._ledger.server = server
+        self._ledger.server = weakref.proxy(server)  # it refers to the nodes, and a cycle would keep their rows
 
     def without(self, absent: Mask) -> AbstractContextManager[None]:
         return self._ledger.leave_out(absent, self.get_named_rows)
