@@ -103,7 +103,8 @@ def test_label_skew_uses_shards_if_there_are_labels() -> None:
     config = printed("--env", "gossip", "--task", "logistic", "--heterogeneity", "label_skew", "--n-samples", "300")
     assert config["partition"] == "gossipsim.data.Shards"
     assert config["tasks"][0]["task"]["params"] == {"samples": 300}
-    assert printed("--task", "mnist", "--n-samples", "500")["tasks"][0]["task"]["params"] == {"train_size": 500}
+    mnist = printed("--task", "mnist", "--n-samples", "500")["tasks"][0]["task"]
+    assert mnist["params"] == {"train_size": 500, "test_size": 1000}
 
 
 def test_full_batches_except_for_sgd_and_images() -> None:

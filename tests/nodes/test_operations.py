@@ -35,7 +35,7 @@ def test_oracles_give_the_derivatives_and_count_batches():
     assert_values(nodes.hvp(CENTERS), CENTERS)
     assert nodes.gradient_evals == 3 + 6
     assert nodes.objective.counts.tolist() == [[1, 1], [2, 1], [3, 1]]
-    assert (nodes.used, nodes.oracle_requests, nodes.step) == ({"grad", "loss", "hvp"}, 4, 0)
+    assert (nodes.used, nodes.oracle_requests, nodes.step) == ({"grad", "loss", "hvp", "task's loss"}, 4, 0)
 
 
 def test_validation_set_is_dealt_like_the_shards_unless_each_node_has_one():

@@ -16,7 +16,7 @@ from gossipsim.trainers.early_stopping import MetricWatcher, TargetStopper
 
 def show(callback, records, *, delay=0, is_personal=False, is_mean=True):
     """Shows one record per step to a callback, until it stops the run. Returns the run's length, at most 99."""
-    nodes = SimpleNamespace(step=0, step_clock=StepClock())
+    nodes = SimpleNamespace(step=0, step_clock=StepClock(), engine=SimpleNamespace(schedulers=[]))
     reported = SimpleNamespace(
         gather_model=lambda: {"step": nodes.step}, has_personal_models=is_personal, is_model_mean_of_nodes=is_mean
     )
