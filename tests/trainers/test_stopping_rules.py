@@ -37,11 +37,11 @@ def test_patience_counts_ties_and_undefined_values_but_not_the_start(metric, sig
     assert watcher.state_dict() == {"best": {"step": 3, "value": sign * 4}, "model": {}, "stale": 2}
 
 
-@pytest.mark.parametrize(("patience", "keeps_model", "best"), [(5, False, 1), (None, True, 1), (None, False, 2)])
-def test_records_within_a_round_do_not_decide_the_result(patience, keeps_model, best):
+@pytest.mark.parametrize(("patience", "keeps_model"), [(5, False), (None, True), (None, False)])
+def test_records_within_a_round_do_not_decide_the_result(patience, keeps_model):
     watcher = MetricWatcher("val_loss", {}, patience, keeps_model=keeps_model, keeps_nodes=False)
     show(watcher, [{"val_loss": 3}, {"val_loss": 2}, {"val_loss": 1, "within_round": True}])
-    assert watcher.best["step"] == best
+    assert watcher.best["step"] == 1
 
 
 @pytest.mark.parametrize("keeps_nodes", [False, True])
