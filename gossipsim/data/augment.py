@@ -12,7 +12,6 @@ from torch import Tensor
 from torch.nn import functional
 
 from gossipsim.data.vision_transforms import adapt_transform, is_torchvision_transform
-from gossipsim.spec.config import ConfigError
 from gossipsim.spec.ranges import NonNegativeInt, Positive, PositiveInt, Probability
 from gossipsim.spec.signature import checked
 from gossipsim.utils.streams import SeedDraws
@@ -181,6 +180,8 @@ class Augmentation:
             raise ValueError("augment mixes targets, so training_step must get a pair (inputs, targets) of tensors")
         inputs: object = next(iter(parts))
         if not isinstance(inputs, Tensor):  # no check before the run may call the user's function
+            from gossipsim.spec.config import ConfigError
+
             problem = "it gets only the inputs, even with training_step, and must return them as one tensor"
             remedy = "change targets or make several views in training_step"
             raise ConfigError([f"augment: {problem}, but has returned a {type(inputs).__name__}; {remedy}"])

@@ -21,7 +21,6 @@ from gossipsim.engines.function_calls import FunctionCall
 from gossipsim.engines.layout import aligned
 from gossipsim.engines.queries import CHOSEN, Data, Oracle, Query
 from gossipsim.engines.reading import cast_tensor
-from gossipsim.tasks.functions import FunctionTask
 from gossipsim.utils.streams import generator
 from gossipsim.world import World
 
@@ -78,6 +77,8 @@ class ObjectiveOracles:
 
     def _check_call(self, operation: str, call: FunctionCall) -> None:
         """Raises ValueError if the run cannot call a strategy's function, or if its arguments do not fit."""
+        from gossipsim.tasks.functions import FunctionTask
+
         context = self._context
         if context.task is None:
             raise ValueError(f"{operation} needs the batch, which only your own loop has; use gs.train")

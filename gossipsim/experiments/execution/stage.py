@@ -253,7 +253,11 @@ class Stage:
         return Execution(ahead.plan, executed.failures)
 
     def _track(self, experiment: Experiment, decisions: Sequence[Decision]) -> Tracking:
-        return Tracking(self.options.track, experiment, decisions, lambda text: print_warnings(self.console, [text]))
+        stored = {decision.entry: decision.work for decision in decisions if decision.work is not None}
+        copied = [decision.entry for decision in decisions if decision.action == "copy"]
+        return Tracking(
+            self.options.track, experiment, stored, copied, lambda text: print_warnings(self.console, [text])
+        )
 
     def _choose_executor(self, plan: Plan, pending: Sequence[RunEntry]) -> tuple[Executor, str | None]:
         """Returns the executor, and a line that describes the process layout if it was chosen automatically."""

@@ -29,9 +29,9 @@ from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.text import format_install_hint
 
 if TYPE_CHECKING:
-    from gossipsim.experiments.execution.decisions import Decision
     from gossipsim.experiments.execution.experiment import Experiment
     from gossipsim.experiments.execution.run_entry import RunEntry
+    from gossipsim.experiments.execution.stored_work import Work
     from gossipsim.world.failure import Failure
 
 RECORD_KINDS = ("steps", "history")
@@ -85,7 +85,8 @@ class Tracking:
 
     Args:
         trackers: Names of :data:`TRACKERS`.
-        decisions: They say which runs take stored work.
+        stored: The result or checkpoint of each run that takes one.
+        copied: The runs whose results come from other experiments.
         warn: Prints a warning.
     """
 
@@ -93,12 +94,14 @@ class Tracking:
         self,
         trackers: Sequence[str],
         experiment: Experiment,
-        decisions: Sequence[Decision],
+        stored: Mapping[RunEntry, Work],
+        copied: Sequence[RunEntry],
         warn: Callable[[str], None],
     ) -> None:
         self._trackers = {name: TRACKERS[name] for name in trackers}
         self._experiment = experiment
-        self._decisions = {decision.entry: decision for decision in decisions}
+        self._stored = stored
+        self._copied = copied
         self._warn = warn
         self._runs: dict[RunEntry, _TrackedRun] = {}
 
@@ -111,17 +114,17 @@ class Tracking:
 
     def forward_copies(self) -> None:
         """Forwards the results that the experiment has taken from others, which may be deleted later."""
-        for entry, decision in self._decisions.items():
-            if decision.action == "copy" and self._trackers:
+        for entry in self._copied:
+            if self._trackers:
                 self.started(entry)
                 self.ended(entry, entry.status(), None)
 
     def _find_origin(self, entry: RunEntry) -> str | None:
         """The name of the experiment in which the run has begun earlier; None if it begins now."""
-        decision = self._decisions.get(entry)
-        if decision is None or decision.work is None:
+        work = self._stored.get(entry)
+        if work is None:
             return None
-        origin: str = decision.work.record.origin.get("experiment", decision.work.experiment.name)
+        origin: str = work.record.origin.get("experiment", work.experiment.name)
         return origin
 
     def started(self, entry: RunEntry) -> None:
