@@ -64,7 +64,12 @@ def keep_lines(inherited: Sequence[Any]) -> Iterator[None]:
     try:
         yield
     finally:
-        flush_files([*inherited, *gc.get_objects()])  # a fork has frozen the objects of its parent
+        flush_files([*inherited, *find_all_files()])  # a fork has frozen the objects of its parent
+
+
+def find_all_files() -> list[Any]:
+    """The files of this process, among a few other objects. It takes a third of the time of a search in Python."""
+    return gc.get_referrers(*_FILE_TYPES)  # each instance refers to its type
 
 
 def flush_files(objects: Iterable[Any]) -> None:
@@ -74,9 +79,18 @@ def flush_files(objects: Iterable[Any]) -> None:
             file.flush()
 
 
-def _find_objects(runs: Sequence[RunSpec]) -> list[Any]:
+def has_user_parts(run: RunSpec) -> bool:
+    """Whether the run has code of the user, which may open files."""
+    return bool(_list_parts([run]))
+
+
+def _list_parts(runs: Sequence[RunSpec]) -> list[object]:
     specs = [[getattr(run, name) for name in (*SECTIONS, "metrics")] for run in runs]
-    parts = list({id(part): part for part in list_user_parts(specs)}.values())
+    return list({id(part): part for part in list_user_parts(specs)}.values())
+
+
+def _find_objects(runs: Sequence[RunSpec]) -> list[Any]:
+    parts = _list_parts(runs)
     constructors = [getattr(part, "__init__", None) for part in parts if isinstance(part, type)]
     return find_used_objects([*parts, *filter(is_user_function, constructors)]) if parts else []
 

@@ -5,7 +5,6 @@ Rank 0 decides which runs to train, and writes the experiment's files. The other
 
 from __future__ import annotations
 
-import gc
 import json
 import os
 import signal
@@ -20,7 +19,7 @@ from typing import Any, NoReturn
 
 from rich.console import Console
 
-from gossipsim.experiments.builder.user_files import flush_files
+from gossipsim.experiments.builder.user_files import find_all_files, flush_files, has_user_parts
 from gossipsim.experiments.execution.decisions import Decision, list_pending
 from gossipsim.experiments.execution.display import FailurePrinter
 from gossipsim.experiments.execution.executor import (
@@ -216,7 +215,8 @@ class TorchrunExecutor:
             self._print_next_steps(entry)
         sys.stdout.flush()
         sys.stderr.flush()
-        flush_files(gc.get_objects())
+        if has_user_parts(entry.run):  # the search can delay the end of the job by a second
+            flush_files(find_all_files())
         os._exit(1)
 
     def _is_printed_elsewhere(self, failure: Failure) -> bool:
