@@ -18,7 +18,7 @@ from tests.trainers.late_draws import (
     draw,
 )
 
-SETTINGS = {"nodes": 4, "steps": 10, "eval_every": 5, "new": True, "on_error": "raise"}
+SETTINGS = {"seeds": [0], "nodes": 4, "steps": 10, "eval_every": 5, "new": True, "on_error": "raise"}
 
 
 @pytest.fixture(autouse=True)
