@@ -182,8 +182,8 @@ class FrameworkNode:
             gossip._member.save_other_optimizer(join_optimizers(members))
             return
         # Parameters stay in the row while they are frozen, so a script that alternates between two parts restarts once.
-        kept = [p for p in optimized if id(p) in self._trained]
-        trainable = [*kept, *(p for p in gossip._model.parameters() if p.requires_grad)]
+        already_trained = [p for p in optimized if id(p) in self._trained]
+        trainable = [*already_trained, *(p for p in gossip._model.parameters() if p.requires_grad)]
         self._restart(gossip, optimizers, trainable, mean=not gossip._setup.algorithm.is_isolated)
 
     def _restart(

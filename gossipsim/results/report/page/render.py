@@ -259,8 +259,8 @@ def _name_exports(results: Study, plots: Sequence[Plot]) -> dict[Path, str]:
     shared = [depth for depth in (0, 1) if len({parts[depth] for parts in folders if len(parts) > depth}) == 1]
     names = {}
     for png, path in paths.items():
-        kept = [part for depth, part in enumerate(path.parent.parts) if depth not in shared]
-        names[png] = "_".join([*kept, path.stem])
+        own_folders = [part for depth, part in enumerate(path.parent.parts) if depth not in shared]
+        names[png] = "_".join([*own_folders, path.stem])
     return names
 
 
