@@ -168,7 +168,9 @@ def _is_helper(value: object) -> bool:
 def _read_members(helper: object) -> dict[str, Any]:
     members = dict(get_attributes(helper))
     for cls in type(helper).__mro__:
-        for name, slot in vars(cls).items() if "__slots__" in vars(cls) else ():
+        if "__slots__" not in vars(cls):
+            continue
+        for name, slot in vars(cls).items():
             if isinstance(slot, MemberDescriptorType):
                 with suppress(AttributeError):  # it has no value yet
                     members[name] = slot.__get__(helper)

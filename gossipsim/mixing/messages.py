@@ -126,7 +126,8 @@ class Encoder:
                     data[group] = wire.pack_rows(payload)
                 rows[group] = compressor.decode(payload, X[group], shapes)
         else:
-            for k, stream in zip(range(len(X)) if only is None else only, streams, strict=True):
+            senders = range(len(X)) if only is None else only
+            for k, stream in zip(senders, streams, strict=True):
                 row = X[k]
                 if row.data_ptr() % _ALIGNMENT or not row.is_contiguous():
                     row = row.clone(memory_format=torch.contiguous_format)

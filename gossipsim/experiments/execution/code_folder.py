@@ -47,7 +47,8 @@ def store_code(plan: Plan, experiment: Path, first_texts: dict[Path, bytes]) -> 
     is_called_by_user = find_script() is not None or hasattr(main, "get_ipython")
     modules = {}
     sources = {}
-    for name, module, file in iter_loaded_files(None if is_called_by_user else sorted(needed)):
+    module_names = None if is_called_by_user else sorted(needed)
+    for name, module, file in iter_loaded_files(module_names):
         if module is not main and (name in needed or is_project_file(Path(file), folders)):
             path = _choose_path(name, Path(file), folders)
             modules[path] = module
