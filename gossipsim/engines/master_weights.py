@@ -141,7 +141,7 @@ class _Sources(DispatchMode):
             return args[1]
         if name.endswith("_like"):
             return ()
-        # A small factor is no decay if it moves the state towards the parameters, as in Lookahead.
+        # Lookahead moves its state towards the parameters by a small factor. That is not a weight decay.
         if name == "mul" and _is_small(args[1]) and "state" not in self._find_all(args[0]):
             return ()
         if name in ("add", "sub") and _is_small(alpha := keywords.get("alpha", 1)):

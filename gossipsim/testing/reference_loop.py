@@ -309,7 +309,7 @@ def _get_gradient(p: torch.Tensor) -> torch.Tensor:
 
 
 def _backpropagate_batch(parts: Parts, model: torch.nn.Module, batch: Batch, step: int) -> torch.Tensor:
-    """Backpropagates the loss of a batch after so many steps, and returns it."""
+    """Backpropagates the loss of a batch at the given step, and returns it."""
     model.zero_grad()
     (inputs, targets), accumulate = batch, parts.config.accumulate
     if accumulate > 1 and not is_mean_over_samples(parts.task, parts.task.train.tensors[1]):

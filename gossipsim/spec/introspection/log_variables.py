@@ -243,7 +243,7 @@ class VariableFlow:
         decided = {variable for variable in written if not variable.is_local or variable.name in read_later}
         match statement:
             case ast.If(test=ast.Compare(left, [ast.Eq()], [ast.Constant(0 | 1)]), orelse=[]):
-                # `if self.calls == 0` prepares something, and is no schedule. A local variable may be `n % 10`.
+                # `if self.calls == 0` is a one-time setup, not a schedule. A local variable may be `n % 10`.
                 variable = self._spell(left)
                 if decided and variable != UNTRACKED and not variable.is_local:
                     return {UNTRACKED}
@@ -251,7 +251,7 @@ class VariableFlow:
 
     def _visit_call(self, call: ast.Call, destinations: set[Variable]) -> list[ast.AST]:
         """Follows the arguments into the user's functions. Returns the parts that go to `destinations` directly."""
-        # A method is no variable, though it may have the name of one, as `sum` does.
+        # A method such as `sum` may have the name of a variable, but does not count as one.
         direct: list[ast.AST] = [call.func.value if isinstance(call.func, ast.Attribute) else call.func]
         definitions = self._find_callees(call)
         for definition in definitions:
