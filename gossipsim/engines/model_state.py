@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from types import MemberDescriptorType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -25,7 +25,7 @@ from torch.utils.data import Dataset
 from torch.utils.weak import WeakIdKeyDictionary
 
 from gossipsim.engines.optimizer_state import BUILT_IN_PACKAGES
-from gossipsim.utils.attributes import get_attributes
+from gossipsim.utils.attributes import get_attributes, iter_slots
 from gossipsim.utils.torch_private import identify_storage
 from gossipsim.utils.user_code import is_user_object
 
@@ -167,13 +167,9 @@ def _is_helper(value: object) -> bool:
 
 def _read_members(helper: object) -> dict[str, Any]:
     members = dict(get_attributes(helper))
-    for cls in type(helper).__mro__:
-        if "__slots__" not in vars(cls):
-            continue
-        for name, slot in vars(cls).items():
-            if isinstance(slot, MemberDescriptorType):
-                with suppress(AttributeError):  # it has no value yet
-                    members[name] = slot.__get__(helper)
+    for name, slot in iter_slots(helper):
+        with suppress(AttributeError):  # it has no value yet
+            members[name] = slot.__get__(helper)
     return members
 
 

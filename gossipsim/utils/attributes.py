@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from types import MappingProxyType
+from collections.abc import Iterator, Mapping
+from types import MappingProxyType, MemberDescriptorType
 from typing import Any
 
 
@@ -24,3 +24,16 @@ def get_attributes(value: object) -> Mapping[str, Any]:
     except Exception:
         return {}
     return attributes if isinstance(attributes, dict | MappingProxyType) else {}
+
+
+def iter_slots(value: object) -> Iterator[tuple[str, MemberDescriptorType]]:
+    """The name and the descriptor of each attribute that the object keeps in `__slots__`, also if it has no value yet.
+
+    >>> class Point:
+    ...     __slots__ = ("x", "y")
+    >>> [name for name, _ in iter_slots(Point())], list(iter_slots(1j))
+    (['x', 'y'], [])
+    """
+    for cls in type(value).__mro__:
+        if "__slots__" in vars(cls):
+            yield from ((name, slot) for name, slot in vars(cls).items() if isinstance(slot, MemberDescriptorType))

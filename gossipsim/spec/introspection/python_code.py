@@ -28,7 +28,6 @@ from types import (
     BuiltinFunctionType,
     FunctionType,
     MappingProxyType,
-    MemberDescriptorType,
     MethodDescriptorType,
     ModuleType,
     WrapperDescriptorType,
@@ -49,7 +48,7 @@ from gossipsim.spec.introspection.bytecode import (
 )
 from gossipsim.spec.introspection.references import CONTAINERS, list_call_parts, list_defaults, read_closure
 from gossipsim.spec.introspection.traceable import TRACEABLE_BUILTINS, check_forward
-from gossipsim.utils.attributes import get_attributes
+from gossipsim.utils.attributes import get_attributes, iter_slots
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.torch_private import get_buffer_slots, get_forward_hooks
 from gossipsim.utils.trials import is_trial
@@ -365,9 +364,10 @@ class _CodeReader:
         new_names = self._names - self._read_names
         for index, owner in enumerate(self._owners):
             names = new_names if index < self._read_owners else self._names
-            for name in _list_slots(owner, names):
-                self._report.lookups.append(partial(getattr, owner, name, None))
-                yield getattr(owner, name, None)
+            for name, _ in iter_slots(owner):
+                if name in names:
+                    self._report.lookups.append(partial(getattr, owner, name, None))
+                    yield getattr(owner, name, None)
             if isinstance(owner, partial) and "keywords" in names:
                 yield owner.keywords
             attributes = get_attributes(owner)
@@ -535,14 +535,6 @@ def _list_exports(path: tuple[str, ...]) -> list[object]:
         if isinstance(value, ModuleType):
             value = getattr(value, name, None)
     return [value]
-
-
-def _list_slots(owner: object, names: set[str]) -> Iterator[str]:
-    """The named attributes that an object keeps in `__slots__`."""
-    for cls in type(owner).__mro__:
-        for name in sorted(names.intersection(vars(cls)) if "__slots__" in vars(cls) else ()):
-            if isinstance(vars(cls)[name], MemberDescriptorType):
-                yield name
 
 
 def _find_impure_member(value: object) -> str | None:
