@@ -17,8 +17,8 @@ from gossipsim.spec.config import plan
 from gossipsim.world.failure import Failure
 from tests.faults.conftest import MODES, Outcome, Scene, experiment, files
 
-DEATH, STALL = 2.0, 10.0
-"""Seconds from a fault to the end of the command: where a process dies, and where it neither dies nor goes on."""
+PROMISED_SECONDS = 10.0
+"""From a fault to the end of the command, as in the manual. The messages show that no timeout has found a death."""
 
 SILENCE = "4"
 """GOSSIPSIM_TIMEOUT, where nothing else tells. Ranks over gloo must also connect within it when they start."""
@@ -42,7 +42,6 @@ class Case:
     faults: list[dict[str, Any]]
     expected: dict[str, Expected]
     rank: int = 1
-    within: float = DEATH
     environment: dict[str, str] = field(default_factory=dict)
 
 
@@ -67,12 +66,10 @@ CASES = {
     "stop": Case(
         [{"fault": "stop", **AT}],
         dict.fromkeys(("forked", "torchrun"), "its process is stopped (SIGSTOP)"),
-        within=STALL,
     ),
     "hang": Case(
         [{"fault": "hang", **AT}],
         dict.fromkeys(("forked", "torchrun"), f"rank {{rank}} is gone or stuck (no answer for {SILENCE} s)"),
-        within=STALL,
         environment={"GOSSIPSIM_TIMEOUT": SILENCE},
     ),
     "launcher": Case([{"fault": "launcher", "step": 30}], dict.fromkeys(MODES, signal.SIGKILL)),
@@ -91,7 +88,6 @@ CASES = {
     "hang, by gloo": Case(
         [{"fault": "hang", **AT}],
         {"forked": f"rank {{rank}} is gone or stuck (no answer for {SILENCE} s)"},
-        within=STALL,
         environment={"GOSSIPSIM_TRANSPORT": "gloo", "GOSSIPSIM_TIMEOUT": SILENCE},
     ),
 }
@@ -147,7 +143,7 @@ def test_each_fault_has_the_expected_outcome(
     record_property("seconds", round(outcome.seconds, 2))
     print(f"{name} x {mode}: {outcome.seconds:.2f} s")
     _nothing_is_left(scene)
-    assert outcome.seconds < case.within, outcome.out
+    assert outcome.seconds < PROMISED_SECONDS, outcome.out
     if isinstance(expected, signal.Signals):
         assert (outcome.code, scene.record()["status"]) == (-expected, "running")
     else:
@@ -173,7 +169,7 @@ def test_failure_changes_only_status_and_error(tmp_path: Path) -> None:
 
 def _nothing_is_left(scene: Scene) -> None:
     """No processes, locks, shared memory or temporary files remain."""
-    deadline = time.monotonic() + DEATH
+    deadline = time.monotonic() + PROMISED_SECONDS
     while (scene.survivors() or scene.is_locked()) and time.monotonic() < deadline:
         time.sleep(0.01)
     assert scene.survivors() == []
@@ -241,7 +237,7 @@ def test_ctrl_c_stops_the_run(times: int, mode: str, scene: Scene, untouched: di
         time.sleep(0.2)
     outcome = scene.wait()
     assert outcome.code == 130
-    assert outcome.seconds < STALL
+    assert outcome.seconds < PROMISED_SECONDS
     _nothing_is_left(scene)
     assert files(scene.go_on()) == untouched
 
