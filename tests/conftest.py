@@ -55,6 +55,7 @@ if "TMPDIR" not in os.environ and MEMORY.is_dir() and shutil.disk_usage(MEMORY).
 
 pytest_plugins = [
     "tests.leftover_processes",
+    "tests.marks",
     "tests.skips",
     "tests.offline",
     "tests.gpu.card",
@@ -88,13 +89,6 @@ FORKS_IMPORT = (
 def pytest_configure(config: pytest.Config) -> None:
     for line in WARNING_FILTERS:
         config.addinivalue_line("filterwarnings", line)
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items:
-        if item.get_closest_marker("release") and item.get_closest_marker("slow"):
-            raise pytest.UsageError(f"{item.nodeid} has both the marks slow and release; keep one")
 
 
 def pytest_collection() -> None:

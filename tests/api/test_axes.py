@@ -95,7 +95,7 @@ def test_a_resumed_study_trains_only_a_new_method():
     assert_same_bits(second.where(method="tuned"), first)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_torchrun_gives_the_same_bits():
     Path("study.py").write_text("from tests.api.test_axes import *\nstudy(TUNED, name='ranks')\n")
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc_per_node=2", "study.py"]
@@ -256,7 +256,7 @@ def test_a_method_is_a_baseline_within_each_problem():
 DIGITS = gs.models.LogisticRegression, gs.tasks.DigitsSupervisedTask
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_sweep_inside_a_part_is_crossed_with_the_problems():
     strategy = partial(gs.strategies.LocalThenGossip, local_steps=gs.sweep(1, 2))
     compression = partial(gs.compression.TopK, fraction=gs.sweep(0.1, 0.5))

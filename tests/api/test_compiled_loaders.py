@@ -23,7 +23,7 @@ def add_noise(inputs, generator):
     return inputs + 0.1 * torch.randn(inputs.shape, generator=generator)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["fast-per node-settings1", "closed-weighted-settings3"])
 @pytest.mark.parametrize(
     ("engine", "loader", "settings"),
     [

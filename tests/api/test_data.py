@@ -235,7 +235,7 @@ def shuffled(node):
     return DataLoader(Noisy(), 5 + node, shuffle=True, generator=torch.Generator().manual_seed(node))
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["params1-laws1", "params3-laws3"])
 @pytest.mark.parametrize(
     ("params", "laws"),
     [

@@ -24,7 +24,7 @@ def shorten_runs(monkeypatch):
     monkeypatch.setattr(gs, "train", lambda *args, **options: train(*args, **options | {"epochs": 1}))
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["backbone"])
 @pytest.mark.parametrize("name", ["lstm", "backbone"])
 def test_one_node_equals_the_loop(name):
     script = load_script(name)
@@ -64,7 +64,7 @@ def test_vae_reaches_the_bound_of_its_loop():
     assert last["train_loss"] == pytest.approx(last["train_reconstruction"] + last["train_kl"])
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["backbone"])
 @pytest.mark.parametrize("name", ["backbone", "gcn", "lstm", "mnist", "vae"])
 def test_script_runs_on_a_gpu(name, gpu, request, monkeypatch):
     """Four nodes take a few steps."""
@@ -77,7 +77,7 @@ def test_script_runs_on_a_gpu(name, gpu, request, monkeypatch):
     assert run.last["train_loss"] < run.history[0]["train_loss"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_mnist_trains_under_torchrun(data_root, monkeypatch):
     shorten_mnist(data_root, 6_000, monkeypatch, test_count=500)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")

@@ -131,7 +131,7 @@ def run_quickstart(**options):
     return gs.run("quickstart", overrides=options | {"trainer.params.steps": 1, "trainer.params.epochs": None})
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["train", "overrun_loop"])
 @pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
 @pytest.mark.parametrize("call", [train, overrun_loop, run_quickstart])
 def test_an_unknown_name_gets_a_warning_with_the_nearest_one(call):

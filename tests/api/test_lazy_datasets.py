@@ -67,7 +67,7 @@ def count_readers(prefix):
     return len(list(Path("readers").glob(f"{prefix}*")))
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["SQLite-jobs", "HDF5-workers"])
 @pytest.mark.parametrize(
     ("kind", "layout"),
     [
@@ -163,7 +163,7 @@ def test_workers_see_what_a_callback_sets_before_the_first_step():
     assert not np.array_equal(with_workers, train_scaled(1.0, 2))
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["forkserver-<lambda>-0.25"])
 @pytest.mark.parametrize(
     ("context", "step", "share"),
     [
@@ -214,7 +214,7 @@ class Many(torch.utils.data.Dataset):
         return X[index % len(X)] + torch.randn(5), Y[index % len(X)]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_nodes_with_workers_may_outnumber_the_open_files():
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, limits[1]))

@@ -224,7 +224,7 @@ def test_oracles_of_a_strategy_are_counted_for_nodes_that_take_part() -> None:
     assert counters == [5, 3 * rounds, rounds, rounds, 2 * rounds]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_strategy_without_apply_obeys_the_laws() -> None:
     strategy = Sliding()
     optimizer = partial(FrankWolfe, constraint=constraints.L1(2.0))
@@ -315,7 +315,7 @@ def test_unused_arguments_get_a_warning() -> None:
     assert [text.partition(" has no effect")[0] for text in unused] == ["lr", "batch_size"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_example_has_the_same_bytes_under_torchrun(tmp_path) -> None:
     text = (Path(__file__).parents[2] / "examples" / "constrained.py").read_text()
     fingerprints = []

@@ -186,7 +186,7 @@ def compare_records(folder: Path, count: int) -> None:
             assert (ranks / name).read_bytes() == (alone / name).read_bytes(), (alone, name)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_ranks_with_their_own_files_write_the_records_of_one_process(tmp_path):
     run_script(tmp_path, TRAINS)
     compare_records(tmp_path, 14)

@@ -100,7 +100,7 @@ def stamp_results(name):
     return {path: path.stat().st_mtime_ns for path in Path("workflow", name).rglob("parameters.npz")}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_study_equals_single_calls_even_if_it_is_killed_twice():
     expected = {
         (label, f"strategy={name}"): follow_protocol(*METHODS[label], strategy)

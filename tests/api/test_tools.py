@@ -288,7 +288,7 @@ def test_strategy_with_a_node_of_hydra_is_reused():
         assert len([*Path("workflow/mine").glob("exp_*")]) == experiments
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_example_of_a_hydra_multirun():
     shutil.copytree(EXAMPLES, ".", dirs_exist_ok=True)
     done = warm.run([sys.executable, "with_hydra.py", "--multirun", "nodes=4,8"], capture_output=True, text=True)
@@ -299,7 +299,7 @@ def test_example_of_a_hydra_multirun():
     assert runs[0].last["test_accuracy"] > 0.8
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_example_of_optuna_prunes():
     study = runpy.run_path(str(EXAMPLES / "with_optuna.py"))["study"]
     assert list_statuses() == [{"COMPLETE": "complete", "PRUNED": "interrupted"}[t.state.name] for t in study.trials]

@@ -272,7 +272,7 @@ def test_likely_mistakes_warn(changes: dict[str, Any], expected: list[str], caps
     assert [text for text in expected if text not in printed] == []
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_laws_accept_python_objects() -> None:
     task, model = gs.tasks.DigitsSupervisedTask(train_size=40), lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
     config = {

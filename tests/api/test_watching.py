@@ -55,7 +55,7 @@ def test_metric_that_cannot_be_watched_is_refused(arguments, message):
         train(**arguments)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_laws_hold_with_a_plateau_and_patience():
     schedule = partial(ReduceLROnPlateau, patience=1, factor=0.8, threshold=0.05)
     task = {"class": "gossipsim.tasks.DatasetTask", "params": {"train": (X, Y), "val": VAL}}

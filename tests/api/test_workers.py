@@ -173,7 +173,7 @@ class GlobalNoise(Samples):
         return X[index] + STRENGTH * torch.randn(5), Y[index]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["None"])
 @pytest.mark.parametrize("chosen", [None, "spawn"])
 def test_a_changed_global_reaches_the_batches(monkeypatch, recwarn, chosen):
     set_start_methods(monkeypatch, "forkserver", chosen)
@@ -199,7 +199,7 @@ print("status:", results.runs[0].status)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_script_without_a_guard_trains_once():
     Path("study.py").write_text(UNGUARDED)
     ended = subprocess.run([sys.executable, "study.py"], capture_output=True, text=True, timeout=300, check=False)

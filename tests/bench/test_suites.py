@@ -65,7 +65,7 @@ def _single_thread() -> Iterator[None]:
         yield
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["engines", "scaling", "mixing", "networks", "thousand_nodes"])
 @pytest.mark.parametrize("name", SMALL)
 def test_suite_returns_positive_figures(name: str) -> None:
     suite, goals = SMALL[name]
@@ -112,7 +112,7 @@ def test_ranks_divides_each_cost_by_that_of_the_same_turn(monkeypatch: pytest.Mo
     assert [figure.holds for figure in figures] == [None, True, False, True, False]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("side", ["gossipsim", "ring", "DDP"])
 def test_each_side_of_ranks_runs_under_torchrun(side: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ranks, "subprocess", warm)
@@ -137,7 +137,7 @@ def test_floor_of_a_study_counts_the_products_of_torch() -> None:
     assert TINY_STUDY.count_flops(result) == counter.get_total_flops()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_study_takes_longer_than_its_floor() -> None:
     figures = study.measure_study(1, TINY_STUDY)
     assert figures["study over its floor"].value == figures["study"].value / figures["floor"].value > 1

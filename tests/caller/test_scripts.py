@@ -10,8 +10,6 @@ import pytest
 from tests import warm
 from tests.world.ranks import free_port
 
-pytestmark = pytest.mark.slow
-
 START = """
 import os, sys, torch
 environment = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1", **os.environ}
@@ -109,14 +107,17 @@ def run_script(folder, text, *launcher, **variables):
     return job.stdout + job.stderr
 
 
+@pytest.mark.slow
 def test_first_call_on_a_terminal_leaves_no_trace_and_warns_once(tmp_path):
     assert run_script(tmp_path, ALONE, FORCE_COLOR="1", TERM="xterm").count("edges are ignored") == 1
 
 
+@pytest.mark.release
 def test_calls_do_not_import_the_compiler_and_leave_it_working(tmp_path):
     assert "after a compiled step: 0.75" in run_script(tmp_path, WITHOUT_COMPILER)
 
 
+@pytest.mark.slow
 def test_train_works_before_within_and_after_the_process_group_of_a_script(tmp_path):
     torchrun = "-m", "torch.distributed.run", "--nproc_per_node=2", "--master_addr=127.0.0.1"
     variables = {"GOSSIPSIM_TRANSPORT": "gloo", "GLOO_SOCKET_IFNAME": "lo"}

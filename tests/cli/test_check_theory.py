@@ -101,7 +101,7 @@ def test_user_strategy_is_checked_against_its_claims(place: Workplace, monkeypat
     assert "its recursion in every eigenspace of W" in broken
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_check_prints_gates_and_laws(place: Workplace) -> None:
     place.write("own.py", OWN)
     outcome = place.call("check", "--strategy", "own.TwiceTheTraffic")

@@ -203,7 +203,7 @@ def check_verdicts(rows: list[dict[str, Any]]) -> None:
         assert (row["verdict"], row["verdicts"][0]) == (stored.finding.verdict, stored.verdicts[0]), row
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_three_papers_have_their_documented_verdicts(place: Workplace) -> None:
     names = {"ceca", "dpsgd", "matcha"}
     assert names < set(list_default_papers(quick=True))

@@ -116,7 +116,7 @@ def examples() -> dict[str, list[str]]:
     return {name: shlex.split(match[1].split(" > ")[0]) for name, match in found.items() if match}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_examples_of_the_help_work(place: Workplace) -> None:
     """As they stand, after those before them, with less to do; so few steps do not pass the gates of `check`."""
     quick = ["--seeds", "0:1", "--set", "trainer.params.epochs=1"]

@@ -157,7 +157,7 @@ def build_cell(method, setting):
     return build_experiment(method, links=links, callbacks=[{"class": f"{__name__}.Reader"}], **settings)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["True"])
 @pytest.mark.parametrize("compresses", [False, True])
 @pytest.mark.usefixtures("keep_ledger")
 def test_records_equal_the_ledger(compresses, tmp_path, monkeypatch):

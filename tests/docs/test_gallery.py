@@ -70,7 +70,7 @@ def test_script_has_its_page(script: Path) -> None:
     assert f"/{script.stem}.png){question}]({script.stem}.md)" in (PAGES / "index.md").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["frank_wolfe", "topologies"])
 @pytest.mark.filterwarnings("error:.*no effect")
 @pytest.mark.filterwarnings("ignore:.*did not converge")
 @each_script

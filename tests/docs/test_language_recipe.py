@@ -35,7 +35,7 @@ def write_tokens(name="train.bin", count=801):
     (np.arange(count) ** 2 % 13).astype(np.uint16).tofile(name)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_recipe_learns_and_has_the_same_bits_under_torchrun():
     page = list(blocks(ROOT / "docs/data.md"))
     position = [block.title for block in page].index("recipe.py")
@@ -77,7 +77,7 @@ def test_accumulated_steps_on_mapped_shards_equal_a_plain_loop(monkeypatch):
     assert results.runs[0].value("tokens_seen") == 3 * 64
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["Muon"])
 @pytest.mark.parametrize(
     "optimizer",
     [
@@ -152,7 +152,7 @@ def test_rate_of_scion_is_stored_unless_a_schedule_replaces_it(schedule, params)
     assert [run.spec["optimizer"]["params"] for run in results.runs] == [params, params]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["Muon", "Scion"])
 @pytest.mark.parametrize("name", ["Muon", "Scion", "UnconstrainedScion", "SGD", "AdamW"])
 def test_defaults_lower_the_loss(name):
     """The other built-in optimizers need a set or a regularizer, so they have no defaults."""

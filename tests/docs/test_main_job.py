@@ -20,8 +20,6 @@ TUTORIAL = blocks(ROOT / "docs" / "tutorials" / "frank_wolfe.md")
 ACCURACY = "local_test_accuracy_mean"
 PRUNED = "test_accuracy_pruned_0.95"
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(autouse=True)
 def _save_files_of_the_tutorial(tmp_path, monkeypatch):
@@ -44,6 +42,7 @@ def run_command(line, *options, start=warm.run, typed="", exit_code=0):
     return outcome.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error::gossipsim.ExperimentWarning")
 def test_sweep_of_the_readme_gives_its_table():
     results = gs.run("pruning", processes=1, jobs=1)
@@ -59,6 +58,7 @@ def test_sweep_of_the_readme_gives_its_table():
         assert np.mean([run.last[PRUNED] for run in runs]) == pytest.approx(float(pruned), abs=0.03)
 
 
+@pytest.mark.slow
 def test_gossip_round_of_the_readme_equals_the_default_strategy():
     (lines,) = [block.text for block in blocks(ROOT / "README.md") if block.language == "py"]
 
@@ -75,6 +75,7 @@ def test_gossip_round_of_the_readme_equals_the_default_strategy():
     assert record_rows(strategy=Gossip()) == record_rows()
 
 
+@pytest.mark.slow
 def test_tutorial_gives_the_same_bits_with_one_process_per_node():
     one_node, ring, sweep, torchrun = list_texts("bash")
     run_command(one_node)
@@ -94,6 +95,7 @@ def test_tutorial_gives_the_same_bits_with_one_process_per_node():
     assert corrected.last["bytes_sent"] == 2 * gossip.last["bytes_sent"]
 
 
+@pytest.mark.release
 def test_breakpoint_of_the_tutorial_stops_at_a_training_batch():
     (diff,) = list_texts("diff")
     context, *added = [line[1:] for line in diff.splitlines(keepends=True)]

@@ -74,7 +74,7 @@ def test_changed_lines_are_those_between_the_scripts() -> None:
     assert shown.splitlines() == [line for line in lines if line[0] in "+-" and line[1:]]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_gossip_on_two_machines_is_as_accurate_as_ddp(folder: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1 --master_port={server.getsockname()[1]}"

@@ -32,7 +32,7 @@ def read_runs(results, strategy, optimizer="SGD"):
     return sorted(results.winners.where(strategy=strategy, optimizer=optimizer).runs, key=lambda run: run.seed)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["strategies_shakespeare-14-3-5"])
 @pytest.mark.parametrize(
     ("name", "methods", "starts", "seeds"), [("strategies_mnist", 32, 12 * 4, 10), ("strategies_shakespeare", 14, 3, 5)]
 )
@@ -108,7 +108,7 @@ mine = gs.run("""
     assert Path(f"my_{kind}.png").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("data_root")
 @pytest.mark.filterwarnings("ignore:.*different versions")
 def test_strategy_enters_the_benchmark_on_text(stored_text, tmp_path, monkeypatch, capsys):

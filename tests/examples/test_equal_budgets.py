@@ -17,8 +17,6 @@ SHORTER_DELAYS = {
     "overlapped all-reduce": "all-reduce, 1 of 2 steps overlapped",
 }
 
-pytestmark = pytest.mark.slow
-
 
 @cache
 def load(name):
@@ -37,6 +35,7 @@ def compare(first, second):
     return round((first - second).mean(), 1), stats.ttest_rel(first, second).pvalue < 0.05
 
 
+@pytest.mark.slow(only=["sparse_mnist-13"])
 @pytest.mark.parametrize(
     ("name", "cells"),
     [("equal_time", 36), ("sparse_mnist", 13)],
@@ -52,6 +51,7 @@ def test_archive_is_the_whole_experiment_and_spends_its_budget(name, cells):
             assert 0.95 < round(run.last[cost] / limit, 9) <= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["equal_time", "sparse_mnist", "sparse_mnist_direct"])
 def test_no_winner_is_at_an_edge_that_could_move(name):
     for selection in load(name).selections:
@@ -68,6 +68,7 @@ def test_no_winner_is_at_an_edge_that_could_move(name):
             assert read_best("equal_time_controls", links=links, **control).mean() < winner.mean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("links", ["even", "jitter", "regions"])
 def test_direct_mean_is_the_fastest_collective(links):
     model = build(load("equal_time").winners.where(links=links).runs[0].spec["network"]["links"])
@@ -85,6 +86,7 @@ def test_direct_mean_is_the_fastest_collective(links):
     assert f"| {milliseconds['direct']} ms | {milliseconds['recursive doubling']} ms |" in pages.PAGE.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("links", "lead", "gap_of_ring"),
     [("even", (-0.4, False), -2.4), ("jitter", (0.6, True), -2.9), ("regions", (0.1, False), -5.3)],
@@ -95,6 +97,7 @@ def test_findings_for_equal_time(links, lead, gap_of_ring):
     assert compare(read_best("equal_time", links=links, topology="ring"), gossip) == (gap_of_ring, True)
 
 
+@pytest.mark.slow
 def test_controls_for_equal_time():
     def read_control(links, strategy, seconds=8):
         return read_best("equal_time_controls", links=links, strategy=strategy, sim_time=seconds)
@@ -118,6 +121,7 @@ def test_controls_for_equal_time():
         assert not is_significant
 
 
+@pytest.mark.slow
 def test_findings_hold_if_both_sides_improve():
     def read_improved(method, links):
         return read_best("equal_time_improved", strategy=f"{method} ({links})")
@@ -133,6 +137,7 @@ def test_findings_hold_if_both_sides_improve():
     assert compare(with_momentum, read_improved(gossip, "regions")) == (0.8, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("links", "loses"), [("even", False), ("jitter", True)])
 def test_additive_overlap_does_not_help_all_reduce(links, loses):
     overlapped = read_best("equal_time_improved", strategy=f"all-reduce, additive overlap ({links})")
@@ -142,6 +147,7 @@ def test_additive_overlap_does_not_help_all_reduce(links, loses):
     assert is_significant == loses
 
 
+@pytest.mark.slow
 def test_page_of_sparse_models_follows_from_the_runs():
     assert pages.fill_sparse_page(load("sparse_mnist"), load("sparse_mnist_direct")) == pages.SPARSE_PAGE.read_text()
     percents = {

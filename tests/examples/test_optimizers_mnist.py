@@ -40,7 +40,7 @@ def test_archives_are_found_by_name_and_are_small():
         gs.load("builtin:quickstart")
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["optimizers_mnist_networks"])
 @pytest.mark.parametrize("name", NAMES)
 def test_archive_is_the_whole_experiment_of_its_file(name, stored):
     results = stored[name]
@@ -65,7 +65,7 @@ def test_lead_on_the_page_equals_scipy(stored):
     assert f"| Muon | **+{(low + high) / 2:.2f} ± {(high - low) / 2:.2f}** |" in page.PAGE.read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("data_root")
 def test_stored_run_is_reproduced_within_the_spread_of_the_seeds(stored, tmp_path):
     results = stored["optimizers_mnist"].where(optimizer="Muon", strategy="K-GT")
@@ -142,7 +142,7 @@ def keep_few_values(spec):
         keep_few_values(spec["params"]["constraint"])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:.*(wrong point|edge|smallest|largest)")
 @pytest.mark.usefixtures("data_root", "blank_plots")
 def test_short_form_selects_on_validation_images_and_reports_fresh_seeds(tmp_path):

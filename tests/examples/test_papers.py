@@ -132,7 +132,7 @@ def test_strategy_equals_its_recursion(method: Method, tmp_path: Path) -> None:
     np.testing.assert_allclose(run.parameters(), expected, rtol=0, atol=1e-11)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_strategies_give_the_same_bytes_on_one_two_and_all_processes(tmp_path: Path) -> None:
     experiment = build_config(METHODS[0].spec, noisy=True)
     experiment["trainer"]["params"]["eval_every"] = None  # every step still has a record
@@ -185,7 +185,7 @@ SUBJECTS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["resume-dac", "degenerate-epidemic", "light cone-dfedsam"])
 @pytest.mark.parametrize(
     ("law", "method"),
     [pytest.param(law, method, id=f"{law}-{method.file}") for law, methods in SUBJECTS.items() for method in methods],

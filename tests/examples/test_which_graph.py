@@ -45,7 +45,7 @@ def test_recursive_all_reduce_has_its_published_cost(collective, latencies, mode
     assert clock.now == pytest.approx(latencies * 0.02 + models * 6.4)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_archive_is_the_whole_experiment_and_fills_the_page(stored):
     neutral = {"ignore_warnings": []}  # it changes no run
     assert stored.config() | neutral == plan("which_graph").document | neutral
@@ -55,7 +55,7 @@ def test_archive_is_the_whole_experiment_and_fills_the_page(stored):
     assert page.fill_page() == page.PAGE.read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_main_differences_are_significant(stored):
     def read(nodes=32, optimizer="SGD", topology="exponential", strategy="gossip, 1 step"):
         labels = {"topology": topology} if strategy.startswith("gossip") else {}
@@ -79,7 +79,7 @@ def test_main_differences_are_significant(stored):
         assert stats.ttest_rel(after, before).pvalue < 0.05
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_script_chooses_the_direct_mean(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("sys.argv", ["which_graph.py"])

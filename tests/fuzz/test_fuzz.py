@@ -168,11 +168,8 @@ def hunt(corpus: Corpus, numbers: range, watch: Watch, say: Callable[[str], None
     assert 0.1 < plans / len(numbers) < 0.9, "most mutants are told apart late, not at their first character"
 
 
-@pytest.mark.parametrize(
-    "numbers",
-    [pytest.param(range(1000, 1050), marks=pytest.mark.slow), pytest.param(range(500), marks=pytest.mark.release)],
-    ids=str,
-)
+@pytest.mark.slow(only=["range(1000, 1015)"])
+@pytest.mark.parametrize("numbers", [range(1000, 1015), range(1015, 1050), range(500)], ids=str)
 def test_mutants(corpus: Corpus, data_root: Path, numbers: range) -> None:
     """In a fork, because an audit hook cannot be removed and would slow down all later tests."""
     count_gpus()  # asks a process of its own, once

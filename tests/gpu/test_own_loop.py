@@ -24,7 +24,7 @@ def test_one_node_equals_cpu_and_never_waits(case: str) -> None:
     assert set(outcome.waits) <= COMPRESSOR_WAITS.get(case, set())
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["nccl-2"])
 @pytest.mark.parametrize(
     ("group_kind", "ranks"),
     [("nccl", 2), ("none", 2), ("subgroup", 3), ("one GPU", 2)],

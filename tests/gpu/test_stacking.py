@@ -21,7 +21,7 @@ from tests.gpu import pretended
 from tests.gpu.runs import BATCH_NORM, GPT, IMAGES, TEXT, start
 from tests.helpers import spec
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("gpu", "no_report")]
+pytestmark = pytest.mark.usefixtures("gpu", "no_report")
 
 AUGMENT = [gs.data.RandomCrop(1), gs.data.RandomFlip(), gs.data.RandomShift(1), gs.data.Cutout(2)]
 
@@ -92,6 +92,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow(only=["unequal batches", "gradient tracking", "groups"])
 @pytest.mark.parametrize("case", CASES)
 def test_stacked_run_equals_the_loop(case):
     auto, loop = (train(engine=engine, **CASES[case]()) for engine in ("auto", "loop"))
@@ -101,12 +102,14 @@ def test_stacked_run_equals_the_loop(case):
     assert auto.last == pytest.approx(loop.last, nan_ok=True)
 
 
+@pytest.mark.slow
 def test_loop_remains_for_own_generators_and_mostly_unequal_batches():
     noise = partial(torch.rand, 1, generator=torch.Generator().manual_seed(0))
     assert get_engine(train(Images(32, noise), batch_size=4)).startswith("loop: the data set has random transforms")
     assert "differ in size in most steps" in get_engine(train(DataLoader(Images(14), 4)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", ["stacked", "loop"])
 def test_stacked_nodes_continue_a_checkpoint_of_either_engine(writer):
     settings = {"dtype": "float64", "optimizer": spec("torch.optim.AdamW", eps=1e-3)}
@@ -126,6 +129,7 @@ def build_pair(monkeypatch, **options):
     return [build_nodes(engine, device="cuda", **options) for engine in ("auto", "loop")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
@@ -145,6 +149,7 @@ def test_stacked_nodes_switch_to_the_loop_between_two_blocks(options, reason, mo
     torch.testing.assert_close([auto.X, auto.gradient_evals], [loop.X, loop.gradient_evals])
 
 
+@pytest.mark.slow
 def test_stacked_nodes_do_not_load_unequal_step_counts(monkeypatch):
     auto, loop = build_pair(monkeypatch, optimizer=lambda model: torch.optim.Adam(model.parameters()))
     assert auto.engine.name == "stacked"
@@ -167,6 +172,7 @@ class GpuKernels(pretended.Kernels):
         return result
 
 
+@pytest.mark.slow
 def test_resnet_20_with_augment_takes_at_most_300_operations():
     augment = ["gossipsim.data.RandomCrop", "gossipsim.data.RandomFlip"]
     nodes, _ = start(IMAGES, BATCH_NORM, 16, engine="stacked", augment=augment)
@@ -177,6 +183,7 @@ def test_resnet_20_with_augment_takes_at_most_300_operations():
     assert kernels.count <= 300
 
 
+@pytest.mark.slow
 def test_operations_with_a_loader_and_transforms_do_not_grow_with_the_nodes(gpu, monkeypatch):
     counts = {}
     descend = StackedEngine.descend
@@ -201,6 +208,7 @@ def test_operations_with_a_loader_and_transforms_do_not_grow_with_the_nodes(gpu,
     assert counts[16][1] == 0
 
 
+@pytest.mark.slow
 def test_bfloat16_is_stacked_with_at_most_twice_the_operations(gpu, monkeypatch):
     if gpu is pretended.driver:  # simulated tensors follow the autocast of the CPU
         monkeypatch.setattr(NodeConfig, "casting", lambda self, _: torch.autocast("cpu", enabled=self.bf16))
@@ -240,6 +248,7 @@ class MixedTypes(nn.Module):
         return output
 
 
+@pytest.mark.slow
 def test_stacked_layers_have_the_types_of_the_loop_in_bfloat16(gpu, monkeypatch):
     if gpu is pretended.driver:
         monkeypatch.setattr(NodeConfig, "casting", lambda self, _: torch.autocast("cpu", enabled=self.bf16))

@@ -16,7 +16,7 @@ from gossipsim.results import Run
 from tests.helpers import config, spec
 from tests.hosts.hosts import RANKS, Hosts, obstacle, wait_for_lines
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))]
+pytestmark = pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))
 
 START, END = 120.0, 120.0
 """Seconds that torchrun may take to begin and to end: it imports torch in six processes."""
@@ -68,6 +68,7 @@ def same(run: Run, other: Run) -> None:
         assert (run.directory / name).read_bytes() == (other.directory / name).read_bytes(), name
 
 
+@pytest.mark.slow
 def test_two_hosts_give_the_bytes_of_one_process(hosts: Hosts, alone: Run, tmp_path: Path) -> None:
     (tmp_path / "c.json").write_text(json.dumps(CONFIG))
     with hosts.running(tmp_path, timeout=20) as jobs:
@@ -76,6 +77,7 @@ def test_two_hosts_give_the_bytes_of_one_process(hosts: Hosts, alone: Run, tmp_p
     same(result(tmp_path), alone)
 
 
+@pytest.mark.release
 def test_run_survives_a_three_second_outage(hosts: Hosts, alone: Run, tmp_path: Path) -> None:
     (tmp_path / "c.json").write_text(json.dumps(PACED))
     with hosts.running(tmp_path, timeout=30) as jobs:
@@ -90,6 +92,7 @@ def test_run_survives_a_three_second_outage(hosts: Hosts, alone: Run, tmp_path: 
     same(result(tmp_path), alone)
 
 
+@pytest.mark.slow
 def test_lost_packets_and_a_slow_line_only_take_longer(hosts: Hosts, tmp_path: Path) -> None:
     """A packet that is lost costs 0.2 s, after which TCP sends it again: not so many steps."""
     trainer = CONFIG["trainer"] | {"params": CONFIG["trainer"]["params"] | {"steps": 40, "log_every": 20}}
@@ -103,6 +106,7 @@ def test_lost_packets_and_a_slow_line_only_take_longer(hosts: Hosts, tmp_path: P
     same(result(tmp_path), in_this_process(config, tmp_path / "alone"))
 
 
+@pytest.mark.slow
 def test_cut_link_ends_both_sides_in_time_and_names_the_lost_rank(hosts: Hosts, alone: Run, tmp_path: Path) -> None:
     timeout = 10.0
     (tmp_path / "c.json").write_text(json.dumps(PACED))
@@ -128,6 +132,7 @@ def test_cut_link_ends_both_sides_in_time_and_names_the_lost_rank(hosts: Hosts, 
     same(again, alone)
 
 
+@pytest.mark.slow
 def test_a_rank_that_is_lost_is_replaced_on_its_host(hosts: Hosts, alone: Run, tmp_path: Path) -> None:
     """On either host, and rank 0: torchrun starts all ranks again, and they go on."""
     kills = [{"fault": "kill", "rank": rank, "step": step} for rank, step in ((3, 40), (0, 100))]

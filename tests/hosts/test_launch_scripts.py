@@ -12,7 +12,7 @@ import gossipsim as gs
 from tests.hosts import cluster
 from tests.hosts.machines import ROOT, Machines, wait_for_success, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(cluster.obstacle() is not None, reason=str(cluster.obstacle()))]
+pytestmark = pytest.mark.skipif(cluster.obstacle() is not None, reason=str(cluster.obstacle()))
 
 QUICKSTART = "configs/experiments/quickstart.json"
 
@@ -66,6 +66,7 @@ def kill_when(condition, machines):
         machine.power_off()
 
 
+@pytest.mark.release
 def test_debian_machines_without_dns_wait_for_a_late_head(machines):
     """The head starts new interpreters, so they import what a user's would."""
     head, other = machines
@@ -162,6 +163,7 @@ OTHER_NETWORKS = [name_the_head, add_second_interfaces, restart_with_new_names, 
 OTHER_LAUNCHERS = [submit_to_slurm, start_one_job_per_node, fail_under_plain_torchrun]
 
 
+@pytest.mark.slow(only=["fail_under_plain_torchrun", "start_one_job_per_node"])
 @pytest.mark.parametrize("check", [*OTHER_NETWORKS, *OTHER_LAUNCHERS])
 def test_other_networks_and_launchers(machines, check):
     check(machines)

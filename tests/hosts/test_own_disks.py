@@ -15,7 +15,7 @@ import gossipsim.results.report
 from tests.helpers import FULL_BATCHES, config
 from tests.hosts.hosts import RUNNER, Hosts, obstacle
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))]
+pytestmark = pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))
 
 HOSTS = 4
 QUIET = FULL_BATCHES | {"steps": 30, "log_every": 30, "eval_every": None, "checkpoint_every": 10}
@@ -60,6 +60,7 @@ def run_job(
     return [job.returncode for job in jobs], outputs
 
 
+@pytest.mark.slow
 def test_every_rank_gets_the_results_and_a_finished_call_is_not_repeated(
     hosts: Hosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -78,6 +79,7 @@ def test_every_rank_gets_the_results_and_a_finished_call_is_not_repeated(
         assert (tmp_path / f"disk{host}" / "workflow").exists() == (host == 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "named"),
     [
@@ -97,6 +99,7 @@ def test_rank_0_names_the_rank_and_the_part_that_differs(
     assert not (tmp_path / "disk0" / "workflow").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "message"), [("kill", "rank 2 is gone"), ("raise", "RuntimeError: injected fault")])
 def test_rank_0_names_a_failed_rank_that_is_not_its_neighbor(
     fault: str, message: str, hosts: Hosts, tmp_path: Path
@@ -115,6 +118,7 @@ def test_rank_0_names_a_failed_rank_that_is_not_its_neighbor(
         assert not any(f"rank {rank} is gone" in output for rank in (0, 1, 3)), output
 
 
+@pytest.mark.slow
 def test_restarted_job_resumes_from_the_disk_of_rank_0(hosts: Hosts, tmp_path: Path) -> None:
     faults = [{"fault": "kill", "rank": 2, "step": 17}]
     write_on_disks(tmp_path, "c.json", [config(trainer=QUIET, faults=faults)] * HOSTS)
@@ -139,6 +143,7 @@ gs.train(gs.models.LogisticRegression, gs.per_node(load_quarter), test=torch.loa
 """
 
 
+@pytest.mark.release
 def test_hosts_train_on_their_own_quarters_of_mnist(hosts: Hosts, data_root: Path, tmp_path: Path) -> None:
     task = gossipsim.tasks.MNISTSupervisedTask(root=str(data_root), val_size=0, test_size=1000)
     write_on_disks(tmp_path, "job.py", [QUARTER_SCRIPT] * HOSTS)

@@ -13,7 +13,7 @@ import pytest
 from gossipsim.network import Clock, Collective, Links, MetropolisHastings, ring
 from tests.hosts.hosts import SUBNET, Hosts, obstacle
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))]
+pytestmark = pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))
 
 NODES, BYTES, WIDTH, ROUNDS = 6, 800_000, 2e6, 2
 TOLERANCE = 0.15
@@ -62,6 +62,7 @@ def average(collective: Collective | None) -> float:
     return timer.now
 
 
+@pytest.mark.slow(only=["gossip", "server"])
 @pytest.mark.parametrize("pattern", ["gossip", "all to all", "ring", "tree", "server"])
 def test_a_round_takes_as_long_as_simulated(hosts: Hosts, pattern: str) -> None:
     simulated = {

@@ -20,7 +20,7 @@ from tests.hosts.cluster import JOB_PATIENCE, SlurmCluster, obstacle
 from tests.integrations.preemption import finish_job, import_job, read_steps
 
 pytest.importorskip("submitit")
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))]
+pytestmark = pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))
 
 ROOT = Path(__file__).parents[2]
 SLOW = [{"fault": "slow", "rank": 0, "seconds": 0.01}]
@@ -52,6 +52,7 @@ def same(results: Results, others: Results) -> None:
             assert (run.directory / name).read_bytes() == (other.directory / name).read_bytes(), name
 
 
+@pytest.mark.slow
 def test_a_sweep_of_jobs_one_of_which_runs_out_of_time(
     cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -73,6 +74,7 @@ def test_a_sweep_of_jobs_one_of_which_runs_out_of_time(
     same(results, gossipsim.run(CONFIG, workflow=tmp_path / "alone"))
 
 
+@pytest.mark.release
 def test_study_with_a_requeued_job_equals_the_local_one(
     cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +101,7 @@ def test_study_with_a_requeued_job_equals_the_local_one(
     same(results, gossipsim.run(study, workflow=tmp_path / "alone"))
 
 
+@pytest.mark.release
 def test_lightning_job_requeues_itself_and_equals_an_undisturbed_one(
     cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,6 +129,7 @@ def test_lightning_job_requeues_itself_and_equals_an_undisturbed_one(
     assert torch.equal(torch.load(tmp_path / "result.pt"), expected)
 
 
+@pytest.mark.release
 def test_one_run_by_the_launcher_for_several_machines(
     cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

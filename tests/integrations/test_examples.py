@@ -22,7 +22,7 @@ def test_only_the_gossip_script_uses_gossipsim(framework: str) -> None:
     assert "gossipsim" in gossip
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("framework", "package"), [("accelerate", "accelerate"), ("lightning", "lightning"), ("fabric", "lightning")]
 )

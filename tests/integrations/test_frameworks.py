@@ -14,11 +14,11 @@ from gossipsim.integrations.node import FrameworkNode
 from tests.integrations.jobs import run_checks
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["accelerate_checks-1", "accelerate_checks-3", "trainer_checks-1", "lightning_checks-1"])
+@pytest.mark.parametrize("ranks", [1, 3, 4])
 @pytest.mark.parametrize("module", ["accelerate_checks", "trainer_checks", "lightning_checks"])
-def test_integration_passes_its_checks(module: str, tmp_path: Path) -> None:
-    for ranks in (1, 3, 4):
-        run_checks(tmp_path, ranks, module)
+def test_integration_passes_its_checks(module: str, ranks: int, tmp_path: Path) -> None:
+    run_checks(tmp_path, ranks, module)
 
 
 @pytest.mark.slow

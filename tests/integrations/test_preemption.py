@@ -69,7 +69,7 @@ def name_trial(seed: int) -> str:
     return f"{entrance}-{strategy}-{number.name}"
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["15-DiLoCo-train_with_forks"])
 @pytest.mark.parametrize(
     ("number", "strategy", "entrance"),
     [

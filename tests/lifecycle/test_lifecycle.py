@@ -87,13 +87,13 @@ def test_script_with_own_parts(interpreters):
     follow_script((HERE / "own_parts.py").read_text(), interpreters)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["readme"])
 @pytest.mark.parametrize("text", [TRAIN, MINIMIZE], ids=["readme", "minimize"])
 def test_short_script(text, interpreters):
     follow_script(text, interpreters)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["backbone", "gcn", "mnist"])
 def test_example_script_is_reused_and_resumed(name, interpreters, request, monkeypatch):
     if name == "mnist":

@@ -13,8 +13,6 @@ import pytest
 
 import gossipsim as gs
 
-pytestmark = pytest.mark.slow
-
 SHORT = ("--set", "trainer.params.epochs=1", "--seeds", "0", "--no-plots")
 
 
@@ -26,6 +24,7 @@ def run_python(folder: Path, *arguments: str, code: int = 0) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.release
 def test_quickstart_equals_the_torchrun_command_of_the_refusal(tmp_path: Path) -> None:
     quickstart = ("-m", "tests.macos", "gossipsim", "run", "quickstart", *SHORT)
     run_python(tmp_path, *quickstart, "--workflow", "alone")
@@ -42,10 +41,12 @@ def test_quickstart_equals_the_torchrun_command_of_the_refusal(tmp_path: Path) -
     assert alone == together
 
 
+@pytest.mark.release
 def test_python_examples_run_and_later_calls_are_reused(tmp_path: Path) -> None:
     run_python(tmp_path, "-m", "tests.macos", "tests.macos.calls")
 
 
+@pytest.mark.slow
 def test_doctor_counts_all_cores(tmp_path: Path) -> None:
     assert f"{os.cpu_count()} usable of {os.cpu_count()}" in run_python(
         tmp_path, "-m", "tests.macos", "gossipsim", "doctor"

@@ -103,7 +103,7 @@ def train_on_digits(make, epochs=5):
         return iterates, oracle, float((model(unseen).argmax(1) == answers).float().mean())
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_exact_orthogonalization_stays_feasible_and_newton_schulz_does_not():
     def small_balls(method):
         sets = ByShape(SpectralBall(1.0, method), L2(1.0))

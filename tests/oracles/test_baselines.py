@@ -189,7 +189,7 @@ def test_frank_wolfe_strategies_refuse_rules_that_need_the_objective():
             strategy(step_size=gs.optim.step_sizes.LineSearch())
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("strategy", "steps", "settings", "problem", "seed"),
     [
@@ -204,7 +204,7 @@ def test_exact_methods_reach_the_optimum_of_cvxpy(strategy, steps, settings, pro
     assert np.abs(run.parameters() - lasso.solve(**problem)).max() < 1e-7
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("strategy", "batch_size", "fraction", "seed"),
     [(DstoFW, 20, 1e-3, 0), (FedFW, 10, 0.05, 2)],

@@ -60,7 +60,7 @@ def _run(config: dict[str, Any], folder: Path) -> Any:
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["FedAvg-params0"])
 @pytest.mark.parametrize(
     ("name", "params"),
     [

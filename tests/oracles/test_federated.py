@@ -86,7 +86,7 @@ def test_exact_methods_reach_the_optimum(strategy: dict[str, Any], links: dict[s
     assert abs(run.history[-1]["suboptimality"]) <= 1e-12
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["DiLoCo-5-0.5"])
 @pytest.mark.parametrize(
     "strategy",
     [

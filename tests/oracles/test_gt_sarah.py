@@ -66,7 +66,7 @@ def test_gt_sarah_matches_the_published_algorithm(tmp_path: Path) -> None:
     assert np.abs(_on_single_rows(tmp_path, 30, sarah=Q).parameters() - X).max() <= 1e-12
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_single_samples_lead_to_the_optimum(tmp_path: Path) -> None:
     """Where gradient tracking goes on moving around it. A gradient on a shard counts as many as it has batches."""
     run = _on_single_rows(tmp_path, 600, lr=0.08, sarah=Q)

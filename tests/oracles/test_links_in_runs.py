@@ -191,7 +191,7 @@ ONE_SIDED = {"drop": 0.2, "symmetric": False, "renormalise": "sender", "absences
 """Those who are there are strongly connected, so that each has weight left."""
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("strategy", "links", "network"),
     [("EXTRA", LOSSY, {"weights": "Lazy"}), ("PushDIGing", ONE_SIDED, PUSH)],

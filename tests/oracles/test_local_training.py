@@ -59,7 +59,7 @@ def test_local_training_trajectories_match_their_recursions(
     assert np.abs(found - recursion(metropolis_hastings(GRAPHS[graph]))).max() <= 1e-11
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("strategy", [spec("KGT", local_steps=4), spec("LTADMM", local_steps=4)], ids=brief)
 def test_local_training_methods_reach_the_optimum(strategy: dict[str, Any], tmp_path: Path) -> None:
     X = play(tmp_path, strategy, 2000).parameters()

@@ -78,7 +78,7 @@ def _hessian_and_target() -> tuple[Array, Array]:
     return H, np.einsum("nmd,nm->nd", A, b).reshape(-1)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["ATC-ring", "DGD-star"])
 @pytest.mark.parametrize(
     ("method", "graph"), cover_values(["ATC", "DGD", "CTA", "DmSGD", "DecentLaM", "QG-DSGDm"], ["ring", "star"])
 )
@@ -180,7 +180,7 @@ def test_trajectory_on_a_directed_graph(strategy: str, recursion: Callable[..., 
     assert np.abs(_directed(tmp_path / "out", strategy, 121) - expected).max() <= 1e-10
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_push_diging_is_exact_on_a_directed_graph(tmp_path: Path) -> None:
     A, b = problem(N)
     optimum = np.linalg.solve(np.einsum("nmd,nme->de", A, A), np.einsum("nmd,nm->d", A, b))

@@ -78,7 +78,7 @@ def test_compressed_trajectory_and_bytes_match_the_recursion(case, feedback, tmp
     assert run.last["bytes_sent"] == nbytes
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_compressed_scaffold_reaches_the_optimum(tmp_path):
     run = play(tmp_path, spec("SCAFFOLD", local_steps=1, error_feedback=True), 1500, compression=TOP_K)
     assert np.abs(run.parameters() - optimum(N)).max() <= 1e-8

@@ -10,7 +10,7 @@ from tests.pretrained.hub import MINILM, download_or_skip
 EXPERIMENT = Path(__file__).parents[2] / "examples" / "fine_tuning" / "experiment.json"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_example_sends_adapters_the_head_or_nothing(tmp_path, monkeypatch):
     download_or_skip(MINILM)
     categories = (5, 6, 8, 13, 15, 18, 20, 27)

@@ -65,7 +65,7 @@ def test_export_of_transformers_has_the_same_outputs(name: str, head: str, data:
             torch.testing.assert_close(model(**batch).logits, expected, atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_export_of_timm_has_the_same_outputs() -> None:
     import peft
     import timm

@@ -56,7 +56,7 @@ def mask_padding(encoded: Any) -> Tensor:
     return labels
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_minilm_classifies_texts() -> None:
     import transformers
 
@@ -101,7 +101,7 @@ def test_t5_learns_completions(size: str) -> None:
     compare_with_plain_loop(model, "layer_norm", data, lambda m: m(**batch, labels=labels).loss, tokenizer=name)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_resnet18_classifies_images() -> None:
     timm = pytest.importorskip("timm")
     torch.manual_seed(0)

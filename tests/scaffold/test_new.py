@@ -40,7 +40,7 @@ def fresh_modules(folder: Path) -> Iterator[None]:
             del sys.modules[module]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["optimizer", "topology"])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.usefixtures("fresh_modules")
 def test_generated_tests_pass(folder: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -50,16 +50,8 @@ def test_rounding_errors_do_not_add_up(name):
     assert measure_errors(name, "float32", lr=0.3, rounds=250)[-1] < 10
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(
-            name,
-            marks=pytest.mark.slow if name in ("GradientTracking", "MoTEF") else pytest.mark.release,
-        )
-        for name in EXACT
-    ],
-)
+@pytest.mark.slow(only=["GradientTracking"])
+@pytest.mark.parametrize("name", EXACT)
 def test_four_times_the_steps_do_not_leave_the_optimum(name):
     lr = 0.1
     assert measure_errors(name, "float64", lr, rounds=600)[-1] < 1

@@ -20,7 +20,7 @@ from scipy import stats
 
 from tests import warm
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 CONFIG = Path(__file__).parents[2] / "configs" / "sweeps" / "digits.json"
 RUNS = 3 * 4 * 2 * 3

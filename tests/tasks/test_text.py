@@ -108,7 +108,7 @@ def _config(task: Any, nodes: int = 4, **more: Any) -> dict[str, Any]:
     } | more
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_transformer_comes_near_the_entropy_rate(tmp_path: Path) -> None:
     task = {"class": "gossipsim.tasks.MarkovTextTask", "params": {"states": 4, "context": 16, "samples": 200}}
     runs = [gossipsim.run(_config(task), processes=p, workflow=tmp_path / str(p)).runs[0] for p in (1, 2)]

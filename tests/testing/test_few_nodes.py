@@ -6,6 +6,6 @@ from gossipsim import testing
 from tests.helpers import config
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_check_takes_three_nodes():
     testing.check(config(nodes=3))

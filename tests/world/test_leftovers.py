@@ -136,7 +136,7 @@ def train_in_own_loop(*, fails=False, **options):
                 raise KeyError
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_threads_and_files_do_not_grow_under_torchrun_and_a_fork_works(tmp_path):
     assert run_job(tmp_path, 2, __file__).count("all calls passed") == 2
 

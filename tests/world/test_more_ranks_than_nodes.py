@@ -23,7 +23,7 @@ def fingerprints(config: dict[str, Any], processes: int, workflow: Path) -> list
     return [testing.fingerprint(run) for run in results.runs]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_surplus_ranks_do_not_change_results_of_any_strategy(tmp_path: Path) -> None:
     """One node on three ranks, which the last cell has use for: the bytes of one process."""
     config = experiment(FRANK_WOLFE, topology="star", steps=4, eval_every=None)

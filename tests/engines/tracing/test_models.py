@@ -249,7 +249,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["attribute", "tensor", "global", "hook", "mode"])
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_run_continues_in_the_loop_after_a_change(name, replays, monkeypatch):
     def train_with_change(**options):

@@ -92,7 +92,7 @@ def test_worst_node_shows_infeasibility(document, run):
         testing.feasibility(document)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["EXTRA", "AllReduce"])
 def test_exact_method_solves_the_constrained_problem_or_warns(name):
     document = configure(name, spec("gossipsim.optim.ProjectedSGD", constraint=BALL, lr=0.1), 800)

@@ -81,7 +81,7 @@ def read_result(run):
     return run.status, [(run.directory / name).read_bytes() for name in names]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["faster"])
 @pytest.mark.parametrize(
     ("patch", "expected"),
     [
@@ -119,7 +119,7 @@ def test_ctrl_c_after_the_move_ends_the_call(parts, monkeypatch):
     assert parts == [1, 2]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_run_starts_in_a_fork_if_training_would_prevent_forks(parts, monkeypatch):
     monkeypatch.setattr(parallel_calls, "count_gpus", lambda: 1)
     monkeypatch.setattr(parallel_calls, "MIN_SECONDS", 0)

@@ -141,7 +141,7 @@ def is_excused(column, value, expected, output, *, was_finished):
     return any(f"_{name}_" in f"{column}_" for name in names)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["1"])
 @pytest.mark.parametrize("seed", [1, 6])
 def test_changed_sweep_has_the_table_of_an_empty_folder(train, place, seed):
     """Together, the seeds make every kind of change, with every metric and target."""

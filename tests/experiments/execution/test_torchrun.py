@@ -19,8 +19,6 @@ from tests.helpers import DIGITS, config, spec
 from tests.stored.records import edit_record
 from tests.world.ranks import free_port
 
-pytestmark = pytest.mark.slow
-
 LEARNER: dict[str, Any] = {
     "task": DIGITS,
     "model": {"class": "gossipsim.models.CNN", "params": {"channels": [2, 4], "hidden": 8, "dropout": 0.2}},
@@ -39,6 +37,7 @@ def same_bytes(one: Path, other: Path) -> None:
     assert sums[0] == sums[1]
 
 
+@pytest.mark.slow
 def test_eight_ranks_give_the_bytes_of_one_process_and_surplus_ranks_wait(place: Workplace) -> None:
     content = config(**LEARNER, nodes=8, grid={"network.nodes": [1, 4, 8]})
     assert place.run(content | {"workflow": "alone"}).code == 0
@@ -64,6 +63,7 @@ class Waiting(DigitsSupervisedTask):
 """
 
 
+@pytest.mark.slow
 def test_metrics_of_torchmetrics_do_not_wait_for_other_ranks(place: Workplace) -> None:
     """Neither those in wrappers and collections, nor one that a task computes itself."""
     place.write("waiting.py", WAITING)
@@ -84,6 +84,7 @@ def test_metrics_of_torchmetrics_do_not_wait_for_other_ranks(place: Workplace) -
     same_bytes(Path("alone/exp_0001"), Path("wf/exp_0001"))
 
 
+@pytest.mark.slow
 def test_two_machines_give_the_bytes_of_one_process(place: Workplace) -> None:
     content = config(**LEARNER, strategy="gossipsim.strategies.GradientTracking")
     assert place.run(content | {"workflow": "alone"}).code == 0
@@ -95,6 +96,7 @@ def test_two_machines_give_the_bytes_of_one_process(place: Workplace) -> None:
     same_bytes(Path("alone/exp_0001"), Path("wf/exp_0001"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "told", "recorded"),
     [
@@ -123,6 +125,7 @@ def test_a_failure_ends_the_job_names_the_culprit_and_is_recorded(
         assert (record["error"]["node"], record["error"]["rank"]) == (2, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("culprit", "options", "told"),
     [
@@ -147,6 +150,7 @@ def test_bad_config_is_reported_once_and_writes_nothing(
     assert not [path for path in sorted(place.folder.rglob("*")) if path not in before and "pycache" not in str(path)]
 
 
+@pytest.mark.slow
 def test_torchrun_resumes_a_local_experiment(place: Workplace) -> None:
     """Begun in one process, completed under torchrun: what exists is skipped."""
     content = config(seeds=[0, 1])
@@ -160,6 +164,7 @@ def test_torchrun_resumes_a_local_experiment(place: Workplace) -> None:
     assert [record["status"] for record in place.records()] == ["complete", "complete"]
 
 
+@pytest.mark.slow
 def test_torchrun_trains_again_only_the_runs_of_an_earlier_revision(place: Workplace) -> None:
     assert place.run(config(grid={"network.nodes": [3, 4]})).code == 0
     edit_record(gossipsim.load("wf").where(nodes=3), revision=11)
@@ -170,6 +175,7 @@ def test_torchrun_trains_again_only_the_runs_of_an_earlier_revision(place: Workp
     assert [run.revision for run in gossipsim.load("wf").runs] == [REVISION] * 2
 
 
+@pytest.mark.slow(only=["shared-2-new1"])
 @pytest.mark.parametrize(("transport", "ranks", "new"), [("gloo", 3, ()), ("shared", 2, ("--new",))])
 def test_dead_ranks_are_restarted_and_resume(
     transport: str, ranks: int, new: tuple[str, ...], place: Workplace, monkeypatch: pytest.MonkeyPatch
@@ -189,6 +195,7 @@ def test_dead_ranks_are_restarted_and_resume(
     same_bytes(Path("alone/exp_0001"), Path("wf/exp_0001"))
 
 
+@pytest.mark.slow(only=["15-2"])
 @pytest.mark.parametrize(("number", "ranks"), [(signal.SIGINT, 3), (signal.SIGTERM, 2)])
 def test_signal_stops_the_job_at_a_resumable_round(
     number: signal.Signals, ranks: int, place: Workplace, monkeypatch: pytest.MonkeyPatch

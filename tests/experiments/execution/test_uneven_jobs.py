@@ -10,8 +10,6 @@ import torch.distributed as dist
 
 from tests import warm
 
-pytestmark = pytest.mark.slow
-
 SCRIPT = """
 import os, signal, sys, time
 import torch
@@ -77,15 +75,18 @@ def run_job(folder, transport, moment, rank, **variables):
     return statuses, output.count("returned")
 
 
+@pytest.mark.slow
 def test_signal_in_the_first_round_saves_that_round(tmp_path):
     assert run_job(tmp_path, "shared", "3", rank=1, SIGNALS="SIGHUP") == (["interrupted"], 0)
     assert [int(path.stem.removeprefix("step_")) for path in tmp_path.rglob("step_*.pt")] == [10]
 
 
+@pytest.mark.slow
 def test_signal_after_the_last_poll_stops_the_job(tmp_path):
     assert run_job(tmp_path, "gloo", "30", 1, SEEDS="2") == (["complete"], 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("transport", "rank"), [("shared", 0), ("gloo", 1)])
 def test_round_that_outlasts_the_time_to_stop_is_not_a_failure(transport, rank, tmp_path):
     outcome = run_job(tmp_path, transport, "1", rank, PAUSE="2", TORCH_ELASTIC_SHUTDOWN_TIMEOUT="1")
@@ -93,6 +94,7 @@ def test_round_that_outlasts_the_time_to_stop_is_not_a_failure(transport, rank, 
     assert not list(tmp_path.rglob("step_*.pt"))
 
 
+@pytest.mark.release
 def test_rank_may_lag_by_more_than_the_timeout(tmp_path):
     assert run_job(tmp_path, "shared", "never", rank=1, PAUSE="1.2", SEEDS="1", GOSSIPSIM_TIMEOUT="8") == (
         ["complete"],
@@ -100,11 +102,13 @@ def test_rank_may_lag_by_more_than_the_timeout(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_second_interrupt_arrives_as_sigterm_and_ends_the_job_at_once(tmp_path):
     assert run_job(tmp_path, "gloo", "3", rank=0, SIGNALS="SIGINT SIGTERM") == (["interrupted"], 0)
     assert not list(tmp_path.rglob("step_*.pt"))
 
 
+@pytest.mark.slow
 def test_rank_that_is_killed_within_a_long_round_fails_the_run(tmp_path):
     survivor = 0
     variables = {"KILLS_OTHER": "", "LOCAL_WORLD_SIZE": "2", "PAUSE": "9", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "2"}

@@ -208,7 +208,7 @@ def test_bytes_sent_are_those_that_the_kernel_counts() -> None:
     assert 1 <= sum(written) / reported[0] < 1.02  # headers
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_tracking_reaches_the_optimum_despite_a_straggler_and_a_resume() -> None:
     """Plain gossip would end near the mean of the targets weighted by the ranks' steps."""
     strategy = S.GradientTracking("semi", momentum=0.5)
@@ -325,7 +325,7 @@ except gs.world.PeerLost as error:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["9-4"])
 @pytest.mark.parametrize(
     ("signal_number", "steps"),
     [(signal.SIGKILL, 10**6), (signal.SIGKILL, 4), (signal.SIGSTOP, 4)],

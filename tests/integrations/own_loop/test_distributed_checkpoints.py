@@ -103,7 +103,7 @@ def test_model_that_is_loaded_after_the_state_gets_a_warning():
         take_steps(model, optimizer, DATA[4:])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_recipe_of_pytorch_resumes_two_nodes_of_two_sharded_ranks(tmp_path):
     def script(rank):
         warnings.simplefilter("error", gs.ExperimentWarning)

@@ -186,7 +186,7 @@ def assert_optimum(outputs: list[dict[str, Any]], ranks: list[int]) -> None:
         np.testing.assert_allclose([output["x"], output["mean"]], [TARGETS[ranks].mean(axis=0)] * 2, atol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_tracking_reaches_the_optimum_of_the_survivors(job: Job) -> None:
     def script(rank):
         node = Node(rank)
@@ -234,7 +234,7 @@ def test_unsuitable_strategy_refuses(name: str) -> None:
         Node(0, STRATEGIES[name])
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["push-sum", "DiLoCo"])
 @pytest.mark.parametrize("name", SURVIVORS)
 def test_strategy_survives_a_kill(job: Job, name: str) -> None:
     """The optimum moves by 1.4, and is far from 0, so a state that starts again from 0 would show as a jump."""
@@ -259,7 +259,7 @@ def test_strategy_survives_a_kill(job: Job, name: str) -> None:
         assert outputs[0]["x"] == outputs[1]["x"] == outputs[2]["x"]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["9-mean-1", "19-step-1"])
 @pytest.mark.parametrize(
     ("number", "place", "count"),
     [(STOP, "step", 1), (KILL, "mean", 1), (KILL, "end", 3), (STOP, "close", 2)],
@@ -291,7 +291,7 @@ def test_survivors_finish_after_a_failure_anywhere(job: Job, number: int, place:
         np.testing.assert_allclose(output["x"], optimum, atol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["9-connect_gloo"])
 @pytest.mark.parametrize(("number", "place"), [(KILL, "connect_gloo"), (STOP, "GroupTransport")])
 def test_second_failure_during_a_regroup(job: Job, number: int, place: str) -> None:
     def script(rank):
@@ -348,7 +348,7 @@ def _train_until_rank_returns(job: Job, node: Node) -> dict[str, Any]:
     return node.finish()
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["init_process_group-True"])
 @pytest.mark.parametrize(("start", "is_noticed"), [("separate store", False), ("init_process_group", True)])
 def test_restarted_rank_joins_with_its_neighbors_parameters(job: Job, start: str, is_noticed: bool) -> None:
     def script(rank):
@@ -397,7 +397,7 @@ def test_joiner_has_exactly_a_neighbors_row_while_the_others_wait(job: Job) -> N
     assert rows[2] != rows[0]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["frozen"])
 @pytest.mark.parametrize("fault", ["frozen", "hung"])
 def test_rank_that_wakes_up_joins_again(job: Job, fault: str) -> None:
     def script(rank):
@@ -417,7 +417,7 @@ def test_rank_that_wakes_up_joins_again(job: Job, fault: str) -> None:
     assert "rank 2 has joined" in outputs[0]["warnings"]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["2"])
 @pytest.mark.parametrize("size", [2, 3])
 def test_second_job_on_the_port_is_refused_and_leaves_the_first_alone(job: Job, size: int) -> None:
     def script(rank):
@@ -447,7 +447,7 @@ def test_second_job_on_the_port_is_refused_and_leaves_the_first_alone(job: Job, 
     assert not any("rank" in output["warnings"] or output["stderr"] for output in outputs)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_frozen_rank_is_restarted_and_its_old_process_ends_on_waking(job: Job) -> None:
     def script(rank):
         node = Node(rank)
@@ -487,7 +487,7 @@ def test_slow_rank_is_not_dropped(job: Job) -> None:
     assert not any("training continues" in output["warnings"] for output in outputs)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_file_store_and_a_restart_after_the_end(job: Job) -> None:
     def script(rank):
         dist.init_process_group("gloo", init_method=f"file://{job.folder}/keys", rank=rank, world_size=4)
@@ -505,7 +505,7 @@ def test_file_store_and_a_restart_after_the_end(job: Job) -> None:
     assert "the other ranks have finished" in job.finish(2, code=1)[0]["error"]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(only=["9-later"])
 @pytest.mark.parametrize(("number", "next_failure"), [(STOP, None), (KILL, "later"), (STOP, "at once")])
 def test_training_continues_without_the_store_until_a_rank_fails(job: Job, number: int, next_failure: Any) -> None:
     def script(rank):
@@ -528,7 +528,7 @@ def test_training_continues_without_the_store_until_a_rank_fails(job: Job, numbe
         assert time.time() - (job.folder / "failed").stat().st_mtime < TIMEOUT
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_store_that_wakes_up_serves_the_next_failure(job: Job) -> None:
     def script(rank):
         node = Node(rank, steps=STEPS)
@@ -584,7 +584,7 @@ print(sys.argv[1], gossip.rank)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_launch_script_restarts_a_node(tmp_path: Path) -> None:
     """Two calls stand for two machines."""
     (tmp_path / "train.py").write_text(_SCRIPT)

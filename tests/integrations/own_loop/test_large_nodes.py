@@ -52,7 +52,7 @@ def train_node(kind, mesh, strategy, data):
     return torch.cat([*outputs, predict(model)])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_large_nodes_equal_ddp_and_whole_nodes(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 

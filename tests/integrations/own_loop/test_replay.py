@@ -13,8 +13,6 @@ import torch
 
 from tests import warm
 
-pytestmark = pytest.mark.slow
-
 OWN_MODULE = "import os, torch\ngenerator = torch.Generator().manual_seed(int(os.environ['RANK']))\n"
 SETTINGS = {
     "default": {"max_age": 4},
@@ -56,6 +54,7 @@ def _read_results(job) -> list[str]:
     return sorted(line for line in job.stdout.splitlines() if line.startswith("result"))
 
 
+@pytest.mark.slow(only=["tracking-resumed"])
 @pytest.mark.parametrize(
     ("name", "variant"), [("default", "workers"), ("tracking", "resumed"), ("waiting", "unseeded")]
 )
@@ -84,6 +83,7 @@ def traced(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -98,6 +98,7 @@ def test_changed_script_names_the_first_step_that_differs(traced: Path, change: 
     assert (replay.returncode, message in replay.stderr) == (1, True), replay.stderr
 
 
+@pytest.mark.slow
 def test_breakpoint_stops_in_the_script(traced: Path) -> None:
     """pdb is reloaded, because pytest has replaced its `set_trace`."""
     program = "import importlib, pdb, runpy; importlib.reload(pdb); runpy.run_module('gossipsim', run_name='__main__')"
@@ -109,12 +110,14 @@ def test_breakpoint_stops_in_the_script(traced: Path) -> None:
     assert "the replay is identical" in replay.stdout
 
 
+@pytest.mark.slow
 def test_training_within_an_import_is_refused_instead_of_hanging(traced: Path) -> None:
     (traced / "main.py").write_text("import job\n")
     replay = _run(traced, "-m", "gossipsim", "replay", "trace", "main.py", "--settings", '{"max_age": 4}')
     assert (replay.returncode, "move the training into a function" in replay.stderr) == (1, True), replay.stderr
 
 
+@pytest.mark.slow
 def test_crash_is_replayed_up_to_its_exception(tmp_path: Path) -> None:
     arguments = ["--settings", '{"max_age": 4}']
     assert _train(tmp_path, *arguments, "--at-step-4", "1 / 0").returncode != 0

@@ -36,7 +36,7 @@ EXPLORER = "#section-0 .explorer"
 PATIENCE_MS = 300_000
 
 sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium")]
+pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium")
 
 
 def write_frames(folder: Path, nodes: int) -> None:
@@ -141,6 +141,7 @@ def fills(tab: Any) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_page_makes_no_network_requests(opened: tuple[Any, list[str], list[str]], file: Path) -> None:
     tab, requests, complaints = opened
     tab.evaluate("scrollTo(0, document.body.scrollHeight)")
@@ -151,6 +152,7 @@ def test_page_makes_no_network_requests(opened: tuple[Any, list[str], list[str]]
     assert set(buttons) == {"Zoom", "Pan", "Zoom in", "Zoom out", "Reset axes"}
 
 
+@pytest.mark.slow
 def test_a_click_in_the_legend_hides_a_curve(tab: Any) -> None:
     wait_for_lines(tab, 7)  # of 8 cells one has no complete run
     item = tab.locator(f"{EXPLORER} .item").first
@@ -165,6 +167,7 @@ def test_a_click_in_the_legend_hides_a_curve(tab: Any) -> None:
     wait_for_lines(tab, 1)
 
 
+@pytest.mark.slow
 def test_filters_leave_the_curves_that_have_the_values(tab: Any) -> None:
     tab.locator(f"{EXPLORER} .pill", has_text="complete_graph").click()
     wait_for_lines(tab, 3)
@@ -175,6 +178,7 @@ def test_filters_leave_the_curves_that_have_the_values(tab: Any) -> None:
     wait_for_lines(tab, 4)
 
 
+@pytest.mark.slow
 def test_the_reader_chooses_panels_and_colors(tab: Any) -> None:
     tab.locator(f"{EXPLORER} .split").select_option(label="optimizer")
     tab.locator(f"{EXPLORER} .paint").select_option(label="topology")
@@ -191,6 +195,7 @@ def test_the_reader_chooses_panels_and_colors(tab: Any) -> None:
     assert tab.locator(f"{EXPLORER} .subplot").count() == 1
 
 
+@pytest.mark.slow
 def test_tables_ignore_the_filters_and_copy_as_rows_and_columns(tab: Any) -> None:
     tab.context.grant_permissions(["clipboard-read", "clipboard-write"])
     for name in ("cycle_graph", "StochasticFrankWolfe"):
@@ -204,6 +209,7 @@ def test_tables_ignore_the_filters_and_copy_as_rows_and_columns(tab: Any) -> Non
     assert list(map(len, rows)) == [7] * 8
 
 
+@pytest.mark.slow
 def test_metric_axis_and_scale_can_be_chosen(tab: Any) -> None:
     assert axis(tab, "xaxis3")["title"]["text"] == "epoch"
     assert axis(tab, "yaxis")["type"] == "linear"
@@ -218,6 +224,7 @@ def test_metric_axis_and_scale_can_be_chosen(tab: Any) -> None:
     assert axis(tab, "xaxis3")["title"]["text"] == "step"
 
 
+@pytest.mark.slow
 def test_curves_are_the_means_of_the_runs(tab: Any, file: Path) -> None:
     tab.locator(f"{EXPLORER} .metric").select_option(label="train loss, averaged model")
     axis(tab, "xaxis")
@@ -231,6 +238,7 @@ def test_curves_are_the_means_of_the_runs(tab: Any, file: Path) -> None:
     assert "± " in line["hovertext"][3]
 
 
+@pytest.mark.slow
 def test_the_slider_moves_the_nodes(tab: Any) -> None:
     tab.locator("#player").scroll_into_view_if_needed()
     before = fills(tab)
@@ -251,6 +259,7 @@ def test_the_slider_moves_the_nodes(tab: Any) -> None:
     assert tab.locator("#tip").inner_text().startswith("node 0 · 150 samples · distance ")
 
 
+@pytest.mark.slow
 def test_player_plays_and_pauses(tab: Any) -> None:
     # The page clicks itself, since the film could end between two commands to a busy browser.
     label, place = tab.locator("#player .play").evaluate(
@@ -269,11 +278,13 @@ def test_player_plays_and_pauses(tab: Any) -> None:
     assert int(tab.locator("#player .frame").input_value()) == place
 
 
+@pytest.mark.slow
 def test_another_run_has_its_own_graph(tab: Any) -> None:
     tab.locator("#player .film").select_option(index=3)
     assert tab.locator("#player circle").count() == 8
 
 
+@pytest.mark.slow
 def test_theme_button_changes_the_colors(tab: Any) -> None:
     background = "getComputedStyle(document.body).backgroundColor"
     light = tab.evaluate(background)
@@ -287,6 +298,7 @@ def test_theme_button_changes_the_colors(tab: Any) -> None:
     assert tab.evaluate(background) == dark
 
 
+@pytest.mark.slow
 def test_table_header_sorts_its_column(tab: Any) -> None:
     head = tab.locator("#section-0 table.ranked th", has_text="train loss").first
     column = head.evaluate("(one) => one.cellIndex")
@@ -298,6 +310,7 @@ def test_table_header_sorts_its_column(tab: Any) -> None:
     assert values == sorted(values)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "labels",
     [
@@ -311,6 +324,7 @@ def test_labels_sort_by_their_numbers(labels: list[str], opened: tuple[Any, list
     assert opened[0].evaluate("(labels) => labels.toReversed().sort(compareLabels)", labels) == labels
 
 
+@pytest.mark.release
 def test_page_scrolls_only_vertically_on_a_phone(browser: Any, file: Path) -> None:
     context = create_context(browser, viewport={"width": 390, "height": 800}, has_touch=True, is_mobile=True)
     tab = context.new_page()
@@ -322,6 +336,7 @@ def test_page_scrolls_only_vertically_on_a_phone(browser: Any, file: Path) -> No
     context.close()
 
 
+@pytest.mark.release
 def test_printed_page_is_white_and_expanded(browser: Any, file: Path) -> None:
     context = create_context(browser, color_scheme="dark")
     tab = context.new_page()
@@ -339,6 +354,7 @@ def test_printed_page_is_white_and_expanded(browser: Any, file: Path) -> None:
     context.close()
 
 
+@pytest.mark.release
 @pytest.mark.skipif(not shutil.which("pdftotext"), reason="needs pdftotext")
 def test_printed_page_has_every_column(tab: Any, tmp_path: Path) -> None:
     columns = [f"{column}0.1234±0.0056" for column in range(100, 130)]
@@ -358,6 +374,7 @@ def test_printed_page_has_every_column(tab: Any, tmp_path: Path) -> None:
     assert tab.locator(".paper").count() == 0
 
 
+@pytest.mark.slow
 def test_script_in_a_name_does_not_run(browser: Any, tmp_path: Path) -> None:
     name = "</script><img src=x onerror=alert(1)><b>%{x}"
     file = write_page(tmp_path / "exp_0001", models=(name,), optimizers=(name,), cells={name: {"a.b": name}}, name=name)
@@ -387,6 +404,7 @@ def run_shown_call(tab: Any) -> Any:
     return scope["ax"]
 
 
+@pytest.mark.slow
 def test_chosen_view_survives_a_reload_and_has_a_call_that_draws_it(
     tab: Any, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -412,6 +430,7 @@ def test_chosen_view_survives_a_reload_and_has_a_call_that_draws_it(
     assert len({line.get_color() for panel in axes.figure.axes for line in panel.lines}) == 2
 
 
+@pytest.mark.slow
 def test_downloaded_figure_has_a_legend(tab: Any) -> None:
     tab.locator(f"{EXPLORER} .split").select_option("none")
     wait_for_lines(tab, 7)
@@ -428,6 +447,7 @@ def save(tab: Any, button: Any) -> Path:
     return Path(download.value.path())
 
 
+@pytest.mark.slow
 def test_curves_are_exported_after_a_panel_has_disappeared(tab: Any) -> None:
     tab.locator(f"{EXPLORER} .split").select_option(label="topology")
     wait_for_lines(tab, 7)
@@ -440,12 +460,14 @@ def test_curves_are_exported_after_a_panel_has_disappeared(tab: Any) -> None:
     assert save(tab, tab.locator(f"{EXPLORER} .download", has_text="PNG")).read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
 def test_an_export_that_fails_says_so(tab: Any) -> None:
     tab.evaluate("Plotly.downloadImage = () => Promise.reject(new Error('no memory')); undefined")
     tab.locator(f"{EXPLORER} .download", has_text="PNG").click()
     assert tab.get_by_role("alert").inner_text() == "The export failed: no memory"
 
 
+@pytest.mark.slow
 def test_a_cell_without_a_curve_is_named_with_the_reason(tab: Any) -> None:
     for name in ("8", "complete_graph", "StochasticFrankWolfe"):
         tab.locator(f"{EXPLORER} .pill", has_text=name).click()
@@ -454,6 +476,7 @@ def test_a_cell_without_a_curve_is_named_with_the_reason(tab: Any) -> None:
         assert "cycle_graph (1 run failed, 1 run diverged)" in tab.locator(f"{EXPLORER} {part}").inner_text()
 
 
+@pytest.mark.slow(only=["390"])
 @pytest.mark.parametrize("width", [390, 1200])
 def test_a_scrolled_table_keeps_the_names_of_its_rows(browser: Any, file: Path, width: int) -> None:
     tab = create_context(browser, viewport={"width": width, "height": 800}).new_page()
@@ -488,6 +511,7 @@ def dark_tab(browser: Any, lone_report: Path) -> Iterator[Any]:
     context.close()
 
 
+@pytest.mark.release
 @pytest.mark.skipif(not shutil.which("pdflatex"), reason="needs pdflatex")
 def test_each_table_of_a_lone_report_exports_what_it_shows(dark_tab: Any, tmp_path: Path) -> None:
     tab = dark_tab
@@ -518,6 +542,7 @@ def test_each_table_of_a_lone_report_exports_what_it_shows(dark_tab: Any, tmp_pa
     assert "longtable" in latex  # the 48 runs
 
 
+@pytest.mark.release
 def test_each_figure_of_a_lone_report_is_saved_on_white(dark_tab: Any) -> None:
     tab = dark_tab
     buttons = tab.locator("button", has_text="PNG").all()
@@ -537,6 +562,7 @@ def test_each_figure_of_a_lone_report_is_saved_on_white(dark_tab: Any) -> None:
     assert tab.evaluate("isDark()")
 
 
+@pytest.mark.release
 def test_a_phone_shows_the_first_table_and_the_values_of_a_point_whole(browser: Any, file: Path) -> None:
     context = create_context(browser, viewport={"width": 390, "height": 700})
     tab = context.new_page()
@@ -559,6 +585,7 @@ def test_a_phone_shows_the_first_table_and_the_values_of_a_point_whole(browser: 
     context.close()
 
 
+@pytest.mark.slow
 def test_the_toolbar_shows_while_it_has_the_focus(tab: Any) -> None:
     tab.mouse.move(0, 0)
     tab.locator(f"{EXPLORER} .modebar-btn").first.focus()
@@ -568,6 +595,7 @@ def test_the_toolbar_shows_while_it_has_the_focus(tab: Any) -> None:
         sync_api.expect(part).to_have_css("opacity", "1", timeout=PATIENCE_MS)
 
 
+@pytest.mark.slow
 def test_bytes_have_units_and_a_chosen_scale_stays(tab: Any) -> None:
     tab.locator(f"{EXPLORER} .axis").select_option("bytes_sent")
     tab.locator(f"{EXPLORER} .log-x").check()
@@ -584,6 +612,7 @@ def test_bytes_have_units_and_a_chosen_scale_stays(tab: Any) -> None:
     assert "B · " in tab.evaluate("document.querySelector('#section-0 .chart').data.at(-1).hovertext.at(-1)")
 
 
+@pytest.mark.slow(only=["True"])
 @pytest.mark.usefixtures("blank_plots")
 @pytest.mark.parametrize("is_edited", [False, True])
 def test_the_command_of_the_page_repeats_the_experiment_elsewhere(

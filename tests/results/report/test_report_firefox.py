@@ -18,7 +18,7 @@ FIREFOX = shutil.which("firefox-esr") or shutil.which("firefox")
 PREFERENCES = {"marionette.port": 0, "network.dns.disabled": True, "network.proxy.type": 0}
 SECONDS = 300  # other tests can take nine tenths of the processor time
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(FIREFOX is None, reason="there is no Firefox")]
+pytestmark = [pytest.mark.release, pytest.mark.skipif(FIREFOX is None, reason="there is no Firefox")]
 
 
 def wait_for_port(profile: Path) -> int:

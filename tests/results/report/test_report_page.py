@@ -151,7 +151,7 @@ def test_scripts_that_run_are_those_of_the_policy(page: Page) -> None:
     assert "script-src 'unsafe-inline'" not in policy
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_large_experiment_has_a_page_below_eight_megabytes(tmp_path: Path) -> None:
     """300 cells of 256 nodes, frames of all: the first curves are shown, and what has no room is counted."""
     cells = {f"alpha={k}": {"alpha": k / 10, "network.nodes": 256} for k in range(150)}

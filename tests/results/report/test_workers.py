@@ -76,7 +76,7 @@ def test_ctrl_c_leaves_no_worker(tmp_path):
     assert_workers_have_ended(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_same_results_give_the_same_files_in_two_processes(directory, monkeypatch):
     def read_files():
         paths = directory / "report.html", *directory.glob("plots/**/*.p[nd][gf]")

@@ -118,7 +118,7 @@ def _outcome(config: Any, overrides: dict[str, Any]) -> Plan | list[str]:
         return error.errors
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
 def test_a_mutated_config_gives_a_plan_or_a_config_error(data: st.DataObject) -> None:
