@@ -55,31 +55,19 @@ jobs:
         run: .ci/quick
 
   release:
-    name: Papers at full size and soak tests
+    name: The tests before a release
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
-    timeout-minutes: 150
+    container:
+      image: python:3.14-bookworm
+      options: --privileged --shm-size=12g
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version-file: .python-version
-      - name: Install the locked packages
-        run: |
-          python -m venv .venv
-          . .venv/bin/activate
-          pip install uv
-          uv pip install --require-hashes -r requirements/lock.txt
-          uv pip install --no-deps -e .
-          echo "$PWD/.venv/bin" >> "$GITHUB_PATH"
       - name: Run the tests
-        run: |
-          python -c 'import gossipsim; gossipsim.tasks.MNISTSupervisedTask()' # downloads it
-          pytest -m release -n auto --dist worksteal
-        env:
-          GOSSIPSIM_DATA: ${{ github.workspace }}/data
+        run: git config --global --add safe.directory '*' && .ci/run release
 
   newest:
     name: The newest packages
