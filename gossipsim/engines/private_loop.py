@@ -145,6 +145,9 @@ class PrivateLoopEngine(LoopEngine):
         self._matches: dict[Shortcut, bool] = {}  # whether each has matched the plain loop
         self._purpose = "privacy" if privacy.seeded else SECRET
 
+    def close(self) -> None:
+        self._traces = None  # they refer to this engine, and that cycle would keep its models in memory
+
     def privacy_spent(self) -> Tensor:
         return self._spent
 

@@ -65,6 +65,9 @@ class QuickLoopEngine(LoopEngine):
         if self._traces is not None:
             self._traces.stop(reason)
 
+    def close(self) -> None:
+        self._traces = None  # they refer to this engine, and that cycle would keep its models in memory
+
     def node_states(self) -> list[Tree]:
         self._return_states()
         return super().node_states()

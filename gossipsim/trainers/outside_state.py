@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import cached_property
+from functools import cache, cached_property, partial
 
 from torch import nn
 
@@ -58,12 +58,13 @@ class StateWatch:
         self._observed_passes: set[tuple[int, bool]] = set()  # by step, and whether the pass is one of the model
         self._has_suspects = False
         self._agreed_at: tuple[int, int] | None = None
-        self._source: VariableFlow | None = None
+        # The watches must not refer to this object: a cycle would keep the models of a finished run in memory.
+        self._read_source = cache(lambda: VariableFlow(_list_code(nodes, run)))
         self._plain_state = None
         if nodes.config.user_code:
             is_private = nodes.config.privacy is not None
             self._plain_state = PlainStateWatch(
-                self._list_models, nodes.template, self._read_source, is_private=is_private
+                partial(_list_models, nodes), nodes.template, self._read_source, is_private=is_private
             )
 
         # The state before the current step
@@ -73,11 +74,8 @@ class StateWatch:
 
     @cached_property
     def _numbers(self) -> NumberWatch:
-        return NumberWatch(SharedNumbers(self._list_losses(), self._list_code()), self._read_source, len(self._nodes))
-
-    def _read_source(self) -> VariableFlow:
-        self._source = self._source or VariableFlow(self._list_code())
-        return self._source
+        numbers = SharedNumbers(_list_losses(self._nodes, self._run), _list_code(self._nodes, self._run))
+        return NumberWatch(numbers, self._read_source, len(self._nodes))
 
     def begin_step(self) -> None:
         """Notes the state after the callbacks and the records of the previous step."""
@@ -85,11 +83,11 @@ class StateWatch:
             return
         self._gradients = self._nodes.gradient_evals
         if self._remaining_steps:
-            self._models = self._models or list(map(ModelTensors, self._list_models()))
+            self._models = self._models or list(map(ModelTensors, _list_models(self._nodes)))
             if self._remaining_steps == OBSERVED_STEPS or self._changed_once:
                 problem = Problem(self._nodes.task)
                 loss = problem.training_step or problem.own_loss
-                self._variables = OutsideTensors(loss, self._list_models() or [self._nodes.template])
+                self._variables = OutsideTensors(loss, _list_models(self._nodes) or [self._nodes.template])
             self._numbers.begin_step()
         self._plain_state.begin_step()
 
@@ -173,23 +171,6 @@ class StateWatch:
         if state and self._nodes.step >= OBSERVED_STEPS:
             self._remaining_steps = 0
 
-    def _list_models(self) -> list[nn.Module]:
-        """The nodes' own models. Nodes share a model only if its code changes nothing."""
-        engine = self._nodes.engine
-        return [] if engine.shares_models else list({id(node.model): node.model for node in engine}.values())
-
-    def _list_losses(self) -> list[object]:
-        """The loss and the training step, also as the user has passed them: a class, or the original on the CPU."""
-        problem = Problem(self._nodes.task)
-        passed = find_object_paths([self._run.task["params"].get(name) for name in ("loss", "training_step")])
-        losses = [*(path.value for path in passed), problem.own_loss, problem.training_step]
-        return [loss for loss in losses if loss is not None]
-
-    def _list_code(self) -> list[object]:
-        """The Python objects in the loss, the step, the model and the optimizer."""
-        passed = find_object_paths([self._run.model, self._run.optimizer])
-        return [*self._list_losses(), *(path.value for path in passed), self._nodes.template]
-
     def _check_parameters(self) -> None:
         replaced = sorted({name for model in self._models for name in model.list_replaced()})
         if replaced:
@@ -228,3 +209,23 @@ class StateWatch:
             self._warnings.append(warning)
             if self._nodes.world.rank == 0:
                 self._emit(to_run_message(warning))
+
+
+def _list_models(nodes: Nodes) -> list[nn.Module]:
+    """The nodes' own models. Nodes share a model only if its code changes nothing."""
+    engine = nodes.engine
+    return [] if engine.shares_models else list({id(node.model): node.model for node in engine}.values())
+
+
+def _list_losses(nodes: Nodes, run: RunSpec) -> list[object]:
+    """The loss and the training step, also as the user has passed them: a class, or the original on the CPU."""
+    problem = Problem(nodes.task)
+    passed = find_object_paths([run.task["params"].get(name) for name in ("loss", "training_step")])
+    losses = [*(path.value for path in passed), problem.own_loss, problem.training_step]
+    return [loss for loss in losses if loss is not None]
+
+
+def _list_code(nodes: Nodes, run: RunSpec) -> list[object]:
+    """The Python objects in the loss, the step, the model and the optimizer."""
+    passed = find_object_paths([run.model, run.optimizer])
+    return [*_list_losses(nodes, run), *(path.value for path in passed), nodes.template]

@@ -77,7 +77,7 @@ class SupervisedTrainer(CheckedOptions):
                 with run.nodes.reader.use_workers():
                     status = run.train(checkpoints)  # starts or resumes, then runs `TrainingLoop.train`
             finally:
-                run.nodes.engine.close()  # the next run needs the memory of CUDA graphs
+                run.nodes.engine.close()
             checkpoints.finish()
             if status != "interrupted":
                 ResultWriter(run, status, checkpoints.warnings, has_resumed=checkpoints.has_resumed).write(directory)

@@ -166,6 +166,37 @@ def test_finished_run_releases_its_rows(tmp_path: Path, monkeypatch: pytest.Monk
         gc.enable()
 
 
+class _Waves(torch.nn.Linear):
+    """No engine compiles it."""
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return super().forward(inputs).sin().cumsum(1)
+
+
+@pytest.mark.usefixtures("in_tmp_path")
+@pytest.mark.parametrize(
+    "options",
+    [{"engine": "loop"}, {}, pytest.param({"privacy": {"noise_multiplier": 1.0}}, marks=pytest.mark.slow)],
+    ids=["loop", "traced", "private"],
+)
+def test_finished_run_releases_the_models_of_the_user(options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    models: list[weakref.ref[torch.nn.Module]] = []
+    begin = Nodes.__init__
+
+    def init(self: Nodes, *args: Any, **more: Any) -> None:
+        begin(self, *args, **more)
+        models.extend(weakref.ref(node.model) for node in self.engine)
+
+    monkeypatch.setattr(Nodes, "__init__", init)
+    data = torch.eye(8), torch.arange(8) % 2
+    gc.disable()
+    try:
+        gossipsim.train(lambda: _Waves(8, 2), data, nodes=2, steps=2, batch_size=2, processes=1, **options)
+        assert {model() for model in models} == {None}
+    finally:
+        gc.enable()
+
+
 def test_updates_follow_the_scheduled_learning_rate(tmp_path: Path) -> None:
     """One node, eta_k = 0.1 / 2^k, against the recursion."""
     schedule = {"class": "torch.optim.lr_scheduler.StepLR", "params": {"step_size": 1, "gamma": 0.5}}
