@@ -94,7 +94,7 @@ def list_html(cells: list[Any]) -> list[str]:
     return [output.get("data", {}).get("text/html", "") for cell in cells for output in cell.get("outputs", [])]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_notebook_runs_in_a_kernel(cells: dict[str, list[Any]]) -> None:
     assert any("GradientTracking" in html for html in list_html(cells["example"]))
     plotting = [cell for cell in cells["example"] if cell.cell_type == "code" and ".plot(" in cell.source]

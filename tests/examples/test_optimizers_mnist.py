@@ -40,7 +40,7 @@ def test_archives_are_found_by_name_and_are_small():
         gs.load("builtin:quickstart")
 
 
-@pytest.mark.slow(only=["optimizers_mnist_networks"])
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_archive_is_the_whole_experiment_of_its_file(name, stored):
     results = stored[name]

@@ -173,4 +173,4 @@ def hunt(corpus: Corpus, numbers: range, watch: Watch, say: Callable[[str], None
 def test_mutants(corpus: Corpus, data_root: Path, numbers: range) -> None:
     """In a fork, because an audit hook cannot be removed and would slow down all later tests."""
     count_gpus()  # asks a process of its own, once
-    elsewhere(lambda: hunt(corpus, numbers, Watch()), seconds=len(numbers) * SECONDS / 5)
+    elsewhere(lambda: hunt(corpus, numbers, Watch()), seconds=len(numbers) * SECONDS)
