@@ -78,7 +78,7 @@ def test_killed_run_opens(release):
         assert expected.items() <= record.items()
 
 
-@pytest.mark.slow(only=["62cd34b", "40f022a"])
+@pytest.mark.slow(only=["395d064", "40f022a"])
 @pytest.mark.parametrize("release", WITH_PROGRAM, indirect=True)
 def test_program_runs_and_leaves_its_results_unchanged(release):
     folder = Path("workflow/program/exp_0001/runs")
