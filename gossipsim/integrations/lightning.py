@@ -36,7 +36,7 @@ from gossipsim.utils.torch_private import pytree
 with require_package("lightning"):
     from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
     from lightning.pytorch import Callback, Trainer
-    from lightning.pytorch.plugins import Precision
+    from lightning.pytorch.plugins import MixedPrecision, Precision
     from lightning.pytorch.strategies import DDPStrategy
 
     from gossipsim.integrations.lightning_stops import VotedStops
@@ -156,7 +156,7 @@ class GossipStrategy(_Gossip, DDPStrategy):
         plugin = self.precision_plugin
         scaler = getattr(plugin, "scaler", None)
         self._node.start(self.lightning_module, self.optimizers, ranks=self.world_size, scaler=scaler, owns_loop=True)
-        if scaler is not None:  # the plugin would refuse to clip, but optimizer_step() has unscaled the gradients
+        if isinstance(plugin, MixedPrecision):  # it would refuse to clip, although the gradients are not scaled then
             plugin.clip_gradients = functools.partial(Precision.clip_gradients, plugin)
         if not any(isinstance(callback, _Events) for callback in trainer.callbacks):
             trainer.callbacks.insert(0, _Events())

@@ -116,8 +116,8 @@ def strategy_that_mixes_first_equals_its_own_loop() -> None:
 
 
 def mixed_precision_equals_a_plain_loop() -> None:
-    net = fit(GOSSIP, precision="bf16-mixed").model.net
-    assert_same_weights(net, replay(net, autocast=torch.bfloat16)[-1])
+    net = fit(GOSSIP, precision="bf16-mixed", gradient_clip_val=0.5).model.net
+    assert_same_weights(net, replay(net, autocast=torch.bfloat16, clip=0.5)[-1])
     net = fit_with_scaler(GOSSIP).model.net
     assert_same_weights(net, replay(net, autocast=torch.float16, scales=True, clip=0.5)[-1])
 
