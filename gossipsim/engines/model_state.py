@@ -74,10 +74,12 @@ class _Carried:
     """What is known about one model.
 
     Attributes:
+        keys: The numbers that describe a cache. They are carried with it, or stay with it.
         initial: The tensors and arrays that it was created with. Only these are its own, and are restored in place.
     """
 
     attributes: frozenset[Place] = frozenset()
+    keys: frozenset[Place] = frozenset()
     is_provisional: bool = False
     initial: dict[Place, weakref.ref[Any]] = field(default_factory=dict)
 
@@ -91,16 +93,24 @@ def follow_model(model: nn.Module) -> None:
     _models[model] = _Carried(initial={leaf.place: weakref.ref(leaf.value) for leaf in leaves})
 
 
-def carry_attributes(model: nn.Module, attributes: Iterable[Place], *, is_provisional: bool = False) -> None:
-    """Sets the attributes of a followed model that :func:`read_state` returns."""
+def carry_attributes(
+    model: nn.Module, attributes: Iterable[Place], keys: Iterable[Place], *, is_provisional: bool = False
+) -> None:
+    """Sets the attributes of a followed model that :func:`read_state` returns, and the keys of its caches."""
     carried = _models[model]
     carried.attributes = frozenset(attributes)
+    carried.keys = frozenset(keys)
     carried.is_provisional = is_provisional
 
 
 def get_carried(model: nn.Module) -> frozenset[Place]:
     """The attributes that are state."""
     return _models[model].attributes if model in _models else frozenset()
+
+
+def get_cache_keys(model: nn.Module) -> frozenset[Place]:
+    """The numbers that no other model may get without the cache that they describe."""
+    return _models[model].keys if model in _models else frozenset()
 
 
 def format_place(place: Place) -> str:

@@ -19,7 +19,7 @@ from gossipsim.data.sources import LoaderOrder
 from gossipsim.data.sparse import deserialize_batch, serialize_batch
 from gossipsim.engines.blow_up import BlowUpGuard
 from gossipsim.engines.layout import RowLayout, list_trainable_parameters
-from gossipsim.engines.model_state import get_carried
+from gossipsim.engines.model_state import get_cache_keys, get_carried
 from gossipsim.engines.optimizer_state import (
     BUILT_IN_PACKAGES,
     has_own_state_dict,
@@ -384,14 +384,14 @@ def read_attributes(model: nn.Module, *, of_layers: bool = False) -> dict[str, f
     Args:
         of_layers: Include those of built-in layers, such as dropout rates, and the modes of all modules.
     """
-    carried = get_carried(model)  # these travel with the buffers
+    omitted = get_carried(model) | get_cache_keys(model)  # these travel with the buffers, or not at all
     return {
         f"{path}.{name}".lstrip("."): float(value) if isinstance(value, float) else value
         for path, module in model.named_modules()
         if of_layers or type(module).__module__.partition(".")[0] not in BUILT_IN_PACKAGES
         for name, value in vars(module).items()
         if (isinstance(value, float) or type(value) in (bool, int)) and (of_layers or name != "training")
-        if not carried or (("module", path), ("object", name)) not in carried
+        if not omitted or (("module", path), ("object", name)) not in omitted
     }
 
 

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook
+from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakIdKeyDictionary
 
 from gossipsim.engines.model_state import (
@@ -69,6 +70,7 @@ class Fact(IntFlag):
     WRITTEN_IN_EVALUATION = auto()
 
     SIZE = auto()  # it holds a length of a tensor beside it, as the key of a cache does
+    NO_KEY = auto()  # it has changed while no tensor beside it took that length, or it may describe a buffer
 
 
 def is_state(facts: Fact) -> bool:
@@ -299,9 +301,24 @@ class PlainStateWatch:
         attributes = self._carried | self._list_state(self._carried)
         if self._is_private:
             attributes -= self._list_state() - self._carried
-        carry_attributes(self._template, attributes)
+        keys = self._find_keys()
+        attributes |= {key for key, caches in keys.items() if caches <= attributes}
+        carry_attributes(self._template, attributes, keys)
         for model in self._before:
-            carry_attributes(model, attributes, is_provisional=self._first_steps > 0)
+            carry_attributes(model, attributes, keys, is_provisional=self._first_steps > 0)
+
+    def _find_keys(self) -> dict[Place, set[Place]]:
+        """The lengths that a model notes whenever it fills a cache, each with the tensors that it may describe."""
+        if self._is_private:  # the engine checks all numbers of the modules
+            return {}
+        resized = [
+            p for p, facts in self._facts.items() if Fact.TENSOR | Fact.RESIZED in facts and Fact.LOG not in facts
+        ]
+        keys = {}
+        for place, facts in self._facts.items():
+            if Fact.SIZE in facts and not facts & (Fact.TENSOR | Fact.NO_KEY):
+                keys[place] = {other for other in resized if other[:-1] == place[:-1]}
+        return {place: caches for place, caches in keys.items() if caches}
 
     def _look(self) -> set[tuple[int, Place]]:
         """Notes the changes since the last look. Returns the changed attributes, each with the id of its model."""
@@ -315,14 +332,18 @@ class PlainStateWatch:
             readings = {place: _read_leaves(leaves) for place, leaves in attributes.items()}
             before = self._before.get(model, readings)
             self._before[model] = readings
-            for place, leaves in attributes.items():
+            renewed = {place: leaves for place, leaves in attributes.items() if before.get(place) != readings[place]}
+            for place, leaves in renewed.items():
                 earlier = before.get(place)
-                if earlier == readings[place] or id(leaves[0].owner) in shared:
+                if id(leaves[0].owner) in shared:
                     continue
                 changed.add((id(model), place))
                 self._note_change(place, leaves)
-                if _holds_size(place, attributes):
+                is_flag = leaves[0].place == place and type(leaves[0].value) is int and leaves[0].value in (0, 1)
+                if not is_flag and _holds_size(place, attributes):
                     self._facts[place] |= Fact.SIZE
+                if not _holds_size(place, renewed) or _holds_buffer_size(leaves[0]):
+                    self._facts[place] |= Fact.NO_KEY
                 if Fact.EVOLVES not in self._facts[place]:
                     evaluated = evaluated or _group_leaves(self._template)
                     has_same_form = earlier is not None and earlier.form == readings[place].form
@@ -378,12 +399,16 @@ def _is_cache(facts: Fact) -> bool:
 def _holds_size(place: Place, attributes: Mapping[Place, Sequence[Leaf]]) -> bool:
     """Whether an attribute holds a length of a tensor in the same holder."""
     integers = {leaf.value for leaf in attributes[place] if type(leaf.value) is int}
-    if attributes[place][0].place == place:  # a single 0 or 1 is more likely a flag
-        integers -= {0, 1}
     if not integers:
         return False
     beside = [leaf.value for other, leaves in attributes.items() if other[:-1] == place[:-1] for leaf in leaves]
     return any(isinstance(value, Tensor) and not integers.isdisjoint(value.shape) for value in beside)
+
+
+def _holds_buffer_size(leaf: Leaf) -> bool:
+    if type(leaf.value) is not int or not isinstance(leaf.owner, nn.Module):
+        return False
+    return any(leaf.value in buffer.shape for buffer in leaf.owner.buffers(recurse=False) if not is_lazy(buffer))
 
 
 def _group_leaves(model: nn.Module) -> dict[Place, list[Leaf]]:

@@ -333,11 +333,35 @@ def cache_by_shape(model, x):
     return x + model.ones
 
 
+def cache_by_length(model, x):
+    if model.kept != len(x):
+        model.kept = len(x)
+        model.ones = torch.ones(len(x), 1)
+    return x + model.ones
+
+
+SAMPLED = {"nodes": 4, "strategy": gs.strategies.FedAvg(1, participation=0.25), "eval_every": 1, "seeds": [0]}
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("state", [(cache_in_dict, {"length": 0}), (cache_by_shape, None)])
-def test_key_of_a_cache_stays_with_the_cache(state):
-    (run,) = gs.train(Net(*state), (X, Y), **OPTIONS | {"nodes": 2, "batch_size": 4}).runs
+@pytest.mark.parametrize(
+    ("state", "options"),
+    [
+        ((cache_in_dict, {"length": 0}), {}),
+        ((cache_by_shape, None), {}),
+        ((cache_by_length, 0), {}),
+        ((cache_by_length, None), SAMPLED),  # some nodes have neither the cache nor its key
+    ],
+)
+def test_key_of_a_cache_stays_with_the_cache(state, options):
+    (run,) = gs.train(Net(*state), (X, Y), **OPTIONS | {"nodes": 2, "batch_size": 4} | options).runs
     plain = Net(*state)
     plain.load_state_dict(run.model().state_dict())
     assert run.last["train_loss"] == pytest.approx(cross_entropy(plain(X), Y).item())
     assert torch.equal(run.model()(X[:4]), plain(X[:4]))
+
+
+@pytest.mark.slow
+def test_counter_that_passes_the_length_of_a_cache_is_no_key():
+    results = gs.train(Net(cache_by_length, 0), (X, Y), **OPTIONS | {"batch_size": 5})
+    assert results.model().steps == 5
