@@ -197,6 +197,7 @@ def test_a_stopped_rank_is_named_by_those_who_wait_for_it(monkeypatch: pytest.Mo
         world.exchange(torch.ones(1, 4), [((world.rank + 1) % 3, torch.tensor([0]))], [((world.rank - 1) % 3, 1)])
 
     ranks = Ranks(3, target)
+    monkeypatch.setattr(ranks._stopped, "includes", lambda _: False)  # the launcher could notice it before the ranks
     ranks.begin(None)
     started = time.monotonic()
     while ranks.busy:
